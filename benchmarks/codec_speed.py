@@ -20,7 +20,7 @@ from diamond.compiler.exchange.contract import (
     Compressor,
     ExchangeContext,
 )
-from diamond.compiler.exchange.tables import (
+from diamond.compiler.exchange.registry import (
     CODECS,
     COMPRESSORS,
     make_codec,

@@ -25,11 +25,12 @@ import psutil
 from benchmarks.flower.study import MODELS, ROUND_STEPS, write_scheme
 from diamond.dsl.load import load_text
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.federation import join, site_setup
-from diamond.runtime.federation.join import JoinOptions, join_study
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.site_duties import SiteDuties
+from diamond.runtime.federation.site import join
+from diamond.runtime.federation.site import setup as site_setup
+from diamond.runtime.federation.site.duties import SiteDuties
+from diamond.runtime.federation.site.join import JoinOptions, join_study
 from diamond.runtime.federation.study import Study, plan_study
 
 HEARTBEAT = 300  # Threads that compile at once keep each other waiting.

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from diamond.runtime.islands.journal import read_events
+from diamond.runtime.actors.journal import read_events
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import read_records
 

@@ -15,8 +15,8 @@ import diamond
 from benchmarks.interleave import Ratio, compared
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.run_directory import open_run
-from diamond.runtime.training.run_store import RunStore
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 
 STEPS, FEATURES, WIDTH = 200, 256, 1024

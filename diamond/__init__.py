@@ -22,8 +22,10 @@ if TYPE_CHECKING:
     from diamond.api import open_data as open_data
     from diamond.api import restore as restore
     from diamond.api import run as run
-    from diamond.compiler.program.certify import Certificate as Certificate
-    from diamond.compiler.program.certify import CertificateError as CertificateError
+    from diamond.compiler.program.certificate.certify import Certificate as Certificate
+    from diamond.compiler.program.certificate.certify import (
+        CertificateError as CertificateError,
+    )
     from diamond.compiler.program.program import Program as Program
     from diamond.compiler.step.mean import Mean as Mean
     from diamond.compiler.step.state import State as State
@@ -36,10 +38,12 @@ if TYPE_CHECKING:
     from diamond.dsl.plugins import model as model
     from diamond.dsl.plugins import optimizer as optimizer
     from diamond.dsl.vocabulary import *
-    from diamond.dsl.vocabulary.hugging_face import read_transformer as read_transformer
+    from diamond.dsl.vocabulary.hub.hugging_face import (
+        read_transformer as read_transformer,
+    )
     from diamond.dsl.vocabulary.scheme import student_of as student_of
-    from diamond.runtime.data.user_arrays import Padded as Padded
-    from diamond.runtime.data.user_data import dataset as dataset
+    from diamond.runtime.data.python.user_arrays import Padded as Padded
+    from diamond.runtime.data.python.user_data import dataset as dataset
     from diamond.runtime.models.attention import causal_attention as causal_attention
     from diamond.runtime.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.runtime.sums.build import sums as sums
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
 # Public names by defining module. `_load_terms` supplies the remaining classes.
 _EXPORTS = {
     "api": ["compile", "load", "open_data", "restore", "run"],
-    "compiler.program.certify": ["Certificate", "CertificateError"],
+    "compiler.program.certificate.certify": ["Certificate", "CertificateError"],
     "compiler.program.program": ["Program"],
     "compiler.step.mean": ["Mean"],
     "compiler.step.state": ["State"],
@@ -62,9 +66,9 @@ _EXPORTS = {
     "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
     "dsl.plugins": ["data", "loss", "model", "optimizer"],
     "dsl.vocabulary.hardware": ["Price"],
-    "dsl.vocabulary.hugging_face": ["read_transformer"],
-    "runtime.data.user_arrays": ["Padded"],
-    "runtime.data.user_data": ["dataset"],
+    "dsl.vocabulary.hub.hugging_face": ["read_transformer"],
+    "runtime.data.python.user_arrays": ["Padded"],
+    "runtime.data.python.user_data": ["dataset"],
     "runtime.models.attention": ["causal_attention"],
     "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
@@ -98,7 +102,7 @@ _deprecated.install_importer()
 
 def _load_terms() -> "dict[str, type]":
     """Returns the classes of the language's terms, such as `Gossip`, by class name."""
-    from diamond.dsl.vocabulary.tables import FAMILIES
+    from diamond.dsl.vocabulary.registry import FAMILIES
 
     rows = (row for family in FAMILIES.values() for row in family)
     return {row.term.__name__: row.term for row in rows}

@@ -28,8 +28,8 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Linear, Scheme
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.methods import name_user_sums
 from diamond.runtime.assembly.models import Examples, add_imported, build_task
@@ -45,8 +45,8 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import no_log, pass_warnings
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.user_data import infer_batch_shapes
-from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.data.python.user_data import infer_batch_shapes
+from diamond.runtime.data.python.user_datasets import flatten_dataset
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
@@ -55,7 +55,7 @@ from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.contract import Sums
-from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 

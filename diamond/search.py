@@ -19,7 +19,7 @@ from diamond.runtime.storage.files import to_local_path
 from diamond.runtime.sweeps.run import count_most_devices, open_best, run_sweep
 from diamond.runtime.sweeps.search import Options, Search, load_subject
 from diamond.runtime.sweeps.trial import Trial
-from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.trial import prepare_trials
 

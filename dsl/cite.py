@@ -17,12 +17,12 @@ from diamond.dsl.legality.timeline import (
     list_segments,
     sort_replicas,
 )
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Average, Local, Synchronous
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
-from diamond.dsl.vocabulary.tables import FAMILIES
 
 DATA_PARALLEL_PAPER = "li2020pytorch"
 FEDAVG_PAPER = "mcmahan2017communication"

@@ -19,7 +19,7 @@ from diamond.dsl.override_paths import collect_constants, resolve_constant, sugg
 from diamond.dsl.overrides import set_path, split_path
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
-from diamond.dsl.vocabulary import units
+from diamond.dsl.vocabulary.base import units
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.vary import Choice, Domain, Range, shorten_path
 

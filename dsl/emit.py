@@ -21,11 +21,11 @@ from diamond.dsl.syntax.parser import parse_value
 from diamond.dsl.syntax.printer import build_node, build_settings
 from diamond.dsl.syntax.spans import replace_spans
 from diamond.dsl.vocabulary import Chats, Transformer
-from diamond.dsl.vocabulary.arguments import Field
-from diamond.dsl.vocabulary.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.arguments import Field
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.hardware import Hardware
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Link, Replicas, Scheme
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 from diamond.dsl.vocabulary.vary import Domain, Range
 

@@ -15,12 +15,12 @@ from diamond.dsl.diagnostics.wording import SYNONYMS, join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import build_node
 from diamond.dsl.syntax.spans import replace_spans
-from diamond.dsl.vocabulary.arguments import Field, find_field
-from diamond.dsl.vocabulary.block_forms import find_block_form
+from diamond.dsl.vocabulary.base.arguments import Field, find_field
 from diamond.dsl.vocabulary.hardware import find_currency
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
+from diamond.dsl.vocabulary.queries.block_forms import find_block_form
+from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
-from diamond.dsl.vocabulary.tables import find_argument
 from diamond.dsl.vocabulary.training import Train
 
 NamePath: TypeAlias = tuple[tree.Name, ...]

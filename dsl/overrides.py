@@ -40,11 +40,15 @@ from diamond.dsl.override_paths import (
 )
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_statement
-from diamond.dsl.vocabulary.arguments import find_field
-from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
+from diamond.dsl.vocabulary.base.arguments import find_field
 from diamond.dsl.vocabulary.hardware import Hardware
+from diamond.dsl.vocabulary.queries.block_forms import (
+    BLOCK_NAMES,
+    BlockForm,
+    find_block_form,
+)
+from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
-from diamond.dsl.vocabulary.tables import find_argument
 
 T = TypeVar("T")
 DOTTED_PATH = re.compile(r"\s*[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*\s*", re.ASCII)

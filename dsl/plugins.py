@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from diamond.dsl.vocabulary.constraints import find_name_violation
+from diamond.dsl.vocabulary.base.constraints import find_name_violation
 from diamond.dsl.vocabulary.models import Clicks
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.plugins import (
@@ -24,8 +24,8 @@ from diamond.dsl.vocabulary.plugins import (
     make_signature,
     make_term,
 )
+from diamond.dsl.vocabulary.registry import FAMILIES, TermEntry, find_term
 from diamond.dsl.vocabulary.sums import SumsModel
-from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry, find_term
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

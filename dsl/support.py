@@ -9,9 +9,10 @@ of its own. docs/reference/support.md is generated from the same table.
 from enum import Enum
 from typing import Literal, NamedTuple
 
-from diamond.dsl.vocabulary import ByLoss, ByRate, Scheme, Table, members, roles
+from diamond.dsl.vocabulary import ByLoss, ByRate, Scheme, Table
+from diamond.dsl.vocabulary.queries import members, roles
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.dsl.vocabulary.tables import term_name
 
 RUNNERS = {
     "compile": "`diamond.compile`",

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import settings
 
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 from tests.helpers.changes import changed_modules, is_about
 from tests.helpers.deadline import skip_after
 

@@ -4,16 +4,19 @@ import ast
 import functools
 import subprocess
 import sys
+from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
 import diamond
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 
 ROOT = Path(__file__).parent.parent
 ORDER = ("grammar", "dsl", "compiler", "runtime")
+# These stand on the core, which ends with `training`. `assembly` puts them together.
+APPLICATIONS = ("buckets", "hub", "tables", "sums", "policy", "privacy")
 # The folders and files inside each, from the ground up: one may import those before it.
 ROOMS = {
     "dsl": (
@@ -61,26 +64,23 @@ ROOMS = {
         "console",
         "data",
         "models",
-        "graphs",
-        "sums",
         "reference",
         "tasks",
         "devices",
         "targets",
         "processes",
-        "buckets",
         "checkpoints",
         "weights",
-        "policy",
-        "privacy",
         "supervisor",
         "training",
+        *APPLICATIONS,
+        "assembly",
         "comparison",
         "monitoring",
         "planning",
         "sweeps",
         "inference",
-        "islands",
+        "actors",
         "federation",
         "reports",
         "editor",
@@ -88,6 +88,8 @@ ROOMS = {
     ),
 }
 MOST_LINES_OF_CODE = 335
+MOST_FILES = 25
+FAMILIES_OF_FILES = {"runtime/cli/commands"}  # with one file for each member
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
@@ -195,6 +197,32 @@ def test_files_are_short():
             assert count_lines_of_code(text) <= MOST_LINES_OF_CODE, path
 
 
+def test_folders_are_small():
+    files = (path for name in ORDER for path in (ROOT / name).rglob("*.py"))
+    sizes = Counter(path.parent.relative_to(ROOT).as_posix() for path in files)
+    full = {folder for folder, size in sizes.items() if size > MOST_FILES}
+    assert full == FAMILIES_OF_FILES
+
+
+def test_the_actors_name_no_application():
+    for path in (ROOT / "runtime" / "actors").rglob("*.py"):
+        rooms = {module.split(".")[2] for module in modules_of(path)}
+        assert rooms.isdisjoint(APPLICATIONS), path
+
+
+def test_the_digits_train_without_any_application(tmp_path):
+    hidden = [f"diamond.runtime.{name}" for name in (*APPLICATIONS, "federation")]
+    program = f"""
+import sys
+sys.modules.update(dict.fromkeys({hidden}))
+import diamond
+model, train = diamond.Mlp(layers=0), diamond.Train(steps=1)
+scheme = diamond.Scheme("digits", model, diamond.Digits(batch=8), train)
+assert diamond.run(scheme, "run", progress=False).steps == 1
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path)
+
+
 def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():
     for path in (ROOT / "compiler" / "exchange").rglob("*.py"):
         found = {each for each in imports_of(path) if "compiler.parallelism" in each}
@@ -219,9 +247,10 @@ def test_training_and_serving_need_no_extra_but_their_own():
 import sys
 extras = "PIL", "pyarrow", "tokenizers", "grpc", "cryptography"
 sys.modules.update(dict.fromkeys(extras))
-import diamond.runtime.assembly.run, diamond.runtime.islands.launch
-import diamond.runtime.cli.explain, diamond.runtime.federation.link_bytes
+import diamond.runtime.assembly.run, diamond.runtime.actors.launch
+import diamond.runtime.cli.commands.explain, diamond.runtime.federation.link_bytes
 del sys.modules["grpc"], sys.modules["cryptography"]
-import diamond.runtime.federation.serve, diamond.runtime.federation.join
+import diamond.runtime.federation.coordinator.serve
+import diamond.runtime.federation.site.join
 """
     subprocess.run([sys.executable, "-c", program], check=True)

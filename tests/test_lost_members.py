@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from diamond.runtime.islands.journal import read_events
+from diamond.runtime.actors.journal import read_events
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.launching import environment, is_there, scheme_in
 
@@ -108,7 +108,7 @@ def test_a_run_of_four_processes_is_replayed(tmp_path, clauses) -> None:
 def test_a_member_that_hangs_ends_itself() -> None:
     code = """if True:
         import threading, types
-        from diamond.runtime.islands.transports.interface import WatchdogLink
+        from diamond.runtime.actors.transports.interface import WatchdogLink
         WatchdogLink(types.SimpleNamespace(receive=dict), 0.01).receive()
         threading.Event().wait()
     """

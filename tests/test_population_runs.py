@@ -22,7 +22,7 @@ from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.lineage import trace_schedule
 from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.training.saving.saved_weights import read_weights
 from diamond.runtime.training.stack import open_engine
 from tests.test_resume import arrays
 

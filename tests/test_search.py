@@ -6,7 +6,7 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.tables import find_term
+from diamond.dsl.vocabulary.registry import find_term
 
 TRAIN = "train { optimizer = sgd(lr = 0.1); steps = 10; precision = fp64 }\n"
 TEXT = TRAIN + "vary { train.optimizer.lr = 0.01 .. 0.3 log }"

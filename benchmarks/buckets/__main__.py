@@ -55,7 +55,7 @@ class Contest:
         """Saves the state in a new run below `place`."""
         from diamond.runtime.buckets.homes import to_run_path
         from diamond.runtime.checkpoints import CheckpointStore
-        from diamond.runtime.training.run_directory import open_run
+        from diamond.runtime.training.saving.run_directory import open_run
 
         out = to_run_path(f"{place}/{next(self._numbers)}")
         with open_run(out, "large") as run:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.network import Host, Line, confine, find_home, opened, relayed
-from diamond.runtime.islands.journal import read_events
+from diamond.runtime.actors.journal import read_events
 from diamond.runtime.storage.run_layout import RunDirectory
 
 DIAMONDC = (sys.executable, "-m", "diamond.runtime.cli")

@@ -29,7 +29,7 @@ from benchmarks.flower.study import MODELS, ROUND_STEPS, SITE_BATCH, write_schem
 from benchmarks.network import NetworkError, opened
 from diamond.dsl.load import load_text
 from diamond.runtime.data import Batch
-from diamond.runtime.data.digits import open_digits
+from diamond.runtime.data.readers.digits import open_digits
 from diamond.runtime.federation.study import plan_study
 
 CONTENDERS = {"diamond": contenders.Diamond, "flower": contenders.Flower}

@@ -11,8 +11,8 @@ import numpy as np
 
 from benchmarks.flower.study import LEARNING_RATE
 from benchmarks.network import Host
+from diamond.runtime.actors.journal import read_events
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.islands.journal import read_events
 from diamond.runtime.storage.run_layout import RunDirectory
 
 NUM_SITES = 2

@@ -9,7 +9,7 @@ import numpy as np
 from benchmarks.codec_speed import MemberShare
 from benchmarks.frontier import footing
 from diamond.compiler.exchange.contract import AdamBetas, Compressor, ExchangeContext
-from diamond.compiler.exchange.tables import make_compressor, make_mixer
+from diamond.compiler.exchange.registry import make_compressor, make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.emit import parse_term

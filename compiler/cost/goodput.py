@@ -15,7 +15,8 @@ import math
 
 from diamond.compiler.cost.machine import ENGINES, Engine
 from diamond.dsl.support import list_objections
-from diamond.dsl.vocabulary import Coded, Scheme, list_phases, members
+from diamond.dsl.vocabulary import Coded, Scheme, list_phases
+from diamond.dsl.vocabulary.queries import members
 
 
 def estimate_goodput(

@@ -12,7 +12,7 @@ from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.plan import Exchange, Plan
 from diamond.dsl.vocabulary import Local, Pipelined
-from diamond.dsl.vocabulary.traits import count_queued_rounds
+from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 
 # The host copies each tensor to its twin and back. That takes about this share of the
 # time in which it starts a step.

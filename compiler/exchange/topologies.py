@@ -27,7 +27,7 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.compiler.plan import Pairs
-from diamond.dsl.vocabulary.traits import is_power_of_two
+from diamond.dsl.vocabulary.queries.traits import is_power_of_two
 
 # Smaller eigenvalues are treated as rounding noise.
 _EIGENVALUE_TOLERANCE = 1e-9

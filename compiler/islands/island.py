@@ -40,7 +40,7 @@ from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import BatchShapes, Metrics, Task, resize_batch
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import resize_members
+from diamond.dsl.vocabulary.queries.members import resize_members
 
 Batch = Mapping[str, Any]
 Group = tuple[int, ...]  # ranks that take part in an exchange, ascending

@@ -4,7 +4,7 @@ The server holds the only parameters and optimizer state. A member (a separate p
 pulls the parameters, computes the gradient of its batch shard, and pushes it back in
 compressed form. This module compiles both sides: `build_gradient_island` the gradient
 computation, and `make_update` the server's optimizer step. `WireFormat` encodes their
-messages, and the protocol that connects them is in `runtime/islands/server/`.
+messages, and the protocol that connects them is in `runtime/actors/server/`.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,14 +25,8 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import BatchShapes, Task
-from diamond.dsl.vocabulary import (
-    AllReduce,
-    Asynchronous,
-    Local,
-    Replicas,
-    Scheme,
-    members,
-)
+from diamond.dsl.vocabulary import AllReduce, Asynchronous, Local, Replicas, Scheme
+from diamond.dsl.vocabulary.queries import members
 
 # A no-op optimizer that stores the gradient as its state. It lets a member reuse the
 # ordinary training step to compute gradients.

@@ -20,14 +20,15 @@ from diamond.compiler.exchange.payloads.compressed_mean import (
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
-from diamond.compiler.exchange.tables import CODECS, find_exempt_leaves, make_codec
+from diamond.compiler.exchange.registry import CODECS, find_exempt_leaves, make_codec
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.islands.collectives import Array
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import Plan
 from diamond.compiler.random_bits import Stream, make_key
-from diamond.dsl.vocabulary import Hogwild, Scheme, members
+from diamond.dsl.vocabulary import Hogwild, Scheme
+from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.scheme import Compression
 
 # `hogwild` pulls the model in several chunks, so that reads interleave with updates.

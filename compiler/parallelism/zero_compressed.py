@@ -34,7 +34,7 @@ from diamond.compiler.exchange.payloads.uncompressed import (
     describe_uncompressed,
     find_uncompressed,
 )
-from diamond.compiler.exchange.tables import make_codec
+from diamond.compiler.exchange.registry import make_codec
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group, stack_shards
 from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor

@@ -12,7 +12,7 @@ from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_segments, sort_replicas
 from diamond.dsl.vocabulary import Coded, Ensemble, Population, Quorum, Scheme
-from diamond.dsl.vocabulary.roles import find_site_axis, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, iter_strategies
 
 
 def begin_plan(

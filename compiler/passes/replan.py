@@ -14,8 +14,8 @@ from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan
 from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Rows, Scheme
-from diamond.dsl.vocabulary.roles import iter_strategies
-from diamond.dsl.vocabulary.traits import count_queued_rounds
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 
 
 def make_layout_key(scheme: Scheme) -> Hashable:

@@ -17,9 +17,9 @@ from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.plan.verify import verify_plan
 from diamond.dsl.legality import check_tensors
-from diamond.dsl.legality.compression import check_zero_codec_coverage
+from diamond.dsl.legality.exchanges.compression import check_zero_codec_coverage
+from diamond.dsl.legality.exchanges.masks import check_masked_traffic
 from diamond.dsl.legality.finding import raise_findings
-from diamond.dsl.legality.masks import check_masked_traffic
 from diamond.dsl.vocabulary import Scheme
 
 # `place_exchanges` must come first: the other passes read `plan.exchanges`.

@@ -18,7 +18,7 @@ import jax
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
-from diamond.compiler.exchange.tables import make_mixer
+from diamond.compiler.exchange.registry import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism import rows
 from diamond.compiler.parallelism.features import INPUTS_KEY, shard_columns
@@ -39,20 +39,20 @@ from diamond.compiler.plan.periods import follow_rate
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
-from diamond.compiler.step.private import check_private_task, make_secret_shapes
+from diamond.compiler.step.privacy.private import check_private_task, make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch, trace_init
 from diamond.dsl import vocabulary
+from diamond.dsl.legality.exchanges.robust import check_pooled_values
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
     NamedParameter,
     check_parameters,
     resolve_dim_names,
 )
-from diamond.dsl.legality.robust import check_pooled_values
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
-from diamond.dsl.vocabulary.roles import iter_active_strategies
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.registry import term_name
 
 
 def assign_dim_names(scheme: Scheme, task: Task) -> Task:

@@ -13,8 +13,8 @@ from typing import Any
 from diamond.compiler.plan import Agreement
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Phase, Replicas, list_phases
+from diamond.dsl.vocabulary.queries.traits import exchanges_gradients
 from diamond.dsl.vocabulary.scheme import Compression
-from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 # Fraction of values sent in each warm-up stage of Deep Gradient Compression (Lin et
 # al., 2018, arXiv:1712.01887).

@@ -28,7 +28,7 @@ import numpy as np
 
 from diamond.compiler.plan.plan import Plan, set_course
 from diamond.dsl.vocabulary import ByRate
-from diamond.dsl.vocabulary.traits import list_periods
+from diamond.dsl.vocabulary.queries.traits import list_periods
 
 # Halving the rate asks for exactly four times the period, which rounding must not undo.
 _SLACK = 1 + 1e-4

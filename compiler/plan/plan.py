@@ -25,7 +25,7 @@ from diamond.compiler.plan.step_ranges import count_union, intersect_steps
 from diamond.compiler.plan.transports import Transport, estimate_mean_seconds
 from diamond.compiler.plan.work import Work
 from diamond.dsl.vocabulary import Call, Population, Rows
-from diamond.dsl.vocabulary.traits import list_periods
+from diamond.dsl.vocabulary.queries.traits import list_periods
 
 # Names of the two `MemoryItem`s that are not persistent device state: the first is only
 # live during a step, and the second is offloaded to the host.

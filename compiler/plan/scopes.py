@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.registry import term_name
 
 SCOPE = "diamond:"
 # Marks an all-to-all that stands for an all-gather: see `exchange/direct_gather.py`.

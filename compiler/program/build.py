@@ -20,7 +20,7 @@ from diamond.compiler.program.placements import choose_executables
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 
 
 def build_program(

@@ -22,18 +22,18 @@ from diamond.compiler.parallelism.population import copy_member, find_population
 from diamond.compiler.parallelism.rows import ROUTES, make_routes_shape
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.compiler.program.buffer_views import reshape_shards
-from diamond.compiler.program.certify import count_temporary_bytes
+from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
+from diamond.compiler.program.estimation.abstract_step import AbstractStep
 from diamond.compiler.program.loss_periods import make_periods
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.lookups import Router
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.parameter_average import ParameterAverage
-from diamond.compiler.step.private import make_secret_shapes
+from diamond.compiler.step.privacy.private import make_secret_shapes
 from diamond.compiler.step.shared_arrays import copy_shared
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task

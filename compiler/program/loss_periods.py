@@ -22,7 +22,7 @@ from diamond.compiler.plan.plan import set_course
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.step.state import PERIOD_KEY
 from diamond.dsl.vocabulary import ByLoss
-from diamond.dsl.vocabulary.traits import list_periods
+from diamond.dsl.vocabulary.queries.traits import list_periods
 
 Rules = Mapping[str, Any]
 

@@ -16,11 +16,14 @@ from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
-from diamond.compiler.program.abstract_step import AbstractStep
-from diamond.compiler.program.certify import count_temporary_bytes
+from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
+from diamond.compiler.program.estimation.abstract_step import AbstractStep
+from diamond.compiler.program.estimation.liveness import (
+    count_host_bytes,
+    estimate_peak_bytes,
+)
 from diamond.compiler.program.executables import Executables
-from diamond.compiler.program.liveness import count_host_bytes, estimate_peak_bytes
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.model_variables import get_variables_init, join_trees

@@ -20,7 +20,7 @@ from diamond.compiler.step.bound_exchanges import (
     make_rule_key,
 )
 from diamond.dsl.vocabulary import Local, Pipelined, Scheme, list_phases
-from diamond.dsl.vocabulary.traits import count_queued_rounds
+from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 
 
 def has_delayed_means(scheme: Scheme) -> bool:

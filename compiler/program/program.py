@@ -35,12 +35,15 @@ from diamond.compiler.plan.plan import (
 )
 from diamond.compiler.program.batches import check_batch, put_batch
 from diamond.compiler.program.buffer_views import assemble_local_shards
-from diamond.compiler.program.certify import Certificate, certify
-from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.certificate.certify import Certificate, certify
+from diamond.compiler.program.estimation.estimates import (
+    add_activation_memory,
+    add_flops,
+)
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
-from diamond.compiler.program.explain import explain
-from diamond.compiler.program.explain_runs import describe_times
+from diamond.compiler.program.explanation.explain import explain
+from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
 from diamond.compiler.step.shared_arrays import copy_shared
@@ -48,7 +51,7 @@ from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Params, Task
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.vocabulary import Pipeline, Scheme
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 
 # Two asynchronously dispatched steps keep a device busy. Many more can deadlock XLA's
 # CPU backend: collectives block in a pool with one thread per device, later steps may

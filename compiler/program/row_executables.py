@@ -27,8 +27,8 @@ from diamond.compiler.parallelism.rows import (
 )
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.batches import put_global_array
+from diamond.compiler.program.estimation.abstract_step import AbstractStep
 from diamond.compiler.program.executables import Executables, add_shardings, ignores_key
 from diamond.compiler.program.huge_pages import use_huge_pages
 from diamond.compiler.step.context import StepContext

@@ -24,7 +24,11 @@ from diamond.compiler.exchange.contract import (
 )
 from diamond.compiler.exchange.payloads.sharded_sums import find_sharding_axes
 from diamond.compiler.exchange.redundancy.coded import coded
-from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
+from diamond.compiler.exchange.registry import (
+    can_average_directly,
+    make_mixer,
+    make_rule,
+)
 from diamond.compiler.exchange.wire import Wire, WireFactory, mesh_wire
 from diamond.compiler.parallelism.sharding import (
     compute_global_indices,

@@ -30,7 +30,7 @@ from diamond.compiler.step.bound_exchanges import (
 from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import clip_as_planned
 from diamond.compiler.step.frozen import FrozenLeaves, find_frozen_leaves
-from diamond.compiler.step.private import PrivateModel
+from diamond.compiler.step.privacy.private import PrivateModel
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import (
     ArraySpecs,

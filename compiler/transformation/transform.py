@@ -27,7 +27,11 @@ from diamond.compiler.exchange.contract import (
     State,
     Tree,
 )
-from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
+from diamond.compiler.exchange.registry import (
+    can_average_directly,
+    make_mixer,
+    make_rule,
+)
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.transformation.state import (
@@ -43,7 +47,7 @@ from diamond.compiler.transformation.validation import (
 )
 from diamond.dsl import vocabulary
 from diamond.dsl.legality import check_legality, check_tensors, raise_errors
-from diamond.dsl.vocabulary.constraints import find_name_violation
+from diamond.dsl.vocabulary.base.constraints import find_name_violation
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 
 

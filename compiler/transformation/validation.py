@@ -13,8 +13,8 @@ from diamond.compiler.exchange.contract import Leaves, Rule, Tree
 from diamond.compiler.plan.agreements import expand_codec_phases
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Centralization
-from diamond.dsl.vocabulary.tables import term_name
 
 _USE_SCHEME = "compile a scheme instead"
 _VARIES = "varies during training, which a standalone exchange does not support"

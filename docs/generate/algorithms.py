@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry, find_term
+from diamond.dsl.vocabulary.registry import FAMILIES, TermEntry, find_term
 from docs.generate.markdown import table
 from docs.generate.settings import COMPILER, FOLDERS, arguments_of
 

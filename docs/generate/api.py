@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import diamond
-from diamond.dsl.vocabulary.arguments import Term, list_fields
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.base.arguments import Term, list_fields
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime import failures
 from diamond.runtime.data import Dataset
 from diamond.runtime.devices import keep_memory

@@ -9,10 +9,10 @@ from pygments.lexer import RegexLexer, bygroups, words
 from pygments.token import Comment, Keyword, Name, Number, Operator, String, Text
 
 from diamond.dsl.check.presets import PRESETS
-from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES
+from diamond.dsl.vocabulary.base.units import UNITS
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES
-from diamond.dsl.vocabulary.tables import FAMILIES
-from diamond.dsl.vocabulary.units import UNITS
+from diamond.dsl.vocabulary.queries.block_forms import BLOCK_NAMES
+from diamond.dsl.vocabulary.registry import FAMILIES
 
 KEYWORDS = ("scheme", "let", "include", "link", "shard", "over", "for", "then", "log")
 TERMS = {

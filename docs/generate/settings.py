@@ -13,17 +13,17 @@ from diamond.dsl.syntax.printer import (
     format_statement,
     format_term,
 )
-from diamond.dsl.vocabulary.arguments import Field, Unlisted, list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS, SITE_BLOCK, BlockForm
-from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.base.arguments import Field, Unlisted, list_fields
+from diamond.dsl.vocabulary.base.check_value import describe_expected
+from diamond.dsl.vocabulary.base.units import QUANTITIES, UNITS
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
     SCHEDULES,
     Parameter,
     Signature,
 )
-from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry
-from diamond.dsl.vocabulary.units import QUANTITIES, UNITS
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS, SITE_BLOCK, BlockForm
+from diamond.dsl.vocabulary.registry import FAMILIES, TermEntry
 from docs.generate.markdown import Cells, format_page, table
 
 # A family -> its heading, and where its members stand.

@@ -7,7 +7,7 @@ A scheme with an `auto` never loads. The checker notes each one as a `Hole`, and
 from diamond.dsl.check.context import Context, Hole, HoleKind, Invalid, Target
 from diamond.dsl.check.messages import describe_allowed
 from diamond.dsl.diagnostics.source import Span
-from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.base.arguments import Field
 
 # The kind of a hole that the planner can fill, by the block that it is in and the path
 # below the block's axis. An argument of the term at such a path is a "number".

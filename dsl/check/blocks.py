@@ -20,15 +20,15 @@ from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import find_field, list_fields
-from diamond.dsl.vocabulary.block_forms import (
+from diamond.dsl.vocabulary.base.arguments import find_field, list_fields
+from diamond.dsl.vocabulary.base.constraints import find_name_violation, to_identifier
+from diamond.dsl.vocabulary.hardware import Hardware
+from diamond.dsl.vocabulary.queries.block_forms import (
     BLOCK_NAMES,
     SITE_BLOCK,
     BlockForm,
     find_block_form,
 )
-from diamond.dsl.vocabulary.constraints import find_name_violation, to_identifier
-from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
     LINK_FIELDS,
     Axis,

@@ -25,9 +25,9 @@ from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.legality import Finding, iter_findings
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.constraints import to_identifier
+from diamond.dsl.vocabulary.base.constraints import to_identifier
 from diamond.dsl.vocabulary.data import Images
-from diamond.dsl.vocabulary.imported import Imported
+from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.vary import Domain
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.vocabulary.hugging_face import CONFIG
-from diamond.dsl.vocabulary.imported import GRAPH_FILE, REQUIRED_FILES, get_folder
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE, REQUIRED_FILES, get_folder
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

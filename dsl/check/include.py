@@ -16,7 +16,7 @@ from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.check.terms import read_arguments
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.base.arguments import Field
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Replicas
 
 

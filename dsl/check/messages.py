@@ -20,10 +20,10 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
-from diamond.dsl.vocabulary.arguments import Field
-from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.base.arguments import Field
+from diamond.dsl.vocabulary.base.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.check_call import EXPECTED_OPTIMIZER
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.dsl.vocabulary.vary import shorten_path
 
 

@@ -20,7 +20,7 @@ from diamond.dsl.check.scalars import Scalar, read_scalar
 from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.deprecated import was_optax_value
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.optax.check_call import (
     EXPECTED_OPTIMIZER,
     EXPECTED_SCHEDULE,

@@ -17,13 +17,13 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, Chats
-from diamond.dsl.vocabulary.hugging_face import (
+from diamond.dsl.vocabulary.hub.hugging_face import (
     CONFIG,
     find_differences,
     read_settings,
     shorten_context,
 )
-from diamond.dsl.vocabulary.hugging_face_keys import UnsupportedModelError
+from diamond.dsl.vocabulary.hub.hugging_face_keys import UnsupportedModelError
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 

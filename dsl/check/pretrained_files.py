@@ -15,7 +15,7 @@ from pathlib import Path
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 

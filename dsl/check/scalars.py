@@ -15,9 +15,9 @@ from diamond.dsl.deprecated import was_term_value
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
-from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import Field, list_fields
-from diamond.dsl.vocabulary.check_value import check_value, describe_expected
+from diamond.dsl.vocabulary.base import units
+from diamond.dsl.vocabulary.base.arguments import Field, list_fields
+from diamond.dsl.vocabulary.base.check_value import check_value, describe_expected
 from diamond.dsl.vocabulary.hardware import Price, find_currency
 from diamond.dsl.vocabulary.phases import Epochs
 

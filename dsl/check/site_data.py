@@ -16,8 +16,8 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.block_forms import SITE_BLOCK
+from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.queries.block_forms import SITE_BLOCK
 from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
 
 

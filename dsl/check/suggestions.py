@@ -16,11 +16,11 @@ from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, find_nearest
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_value
 from diamond.dsl.syntax.printer import format_node, format_statement
-from diamond.dsl.vocabulary.arguments import find_field, list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.dsl.vocabulary.base.arguments import find_field, list_fields
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS
+from diamond.dsl.vocabulary.registry import FAMILIES, find_argument, find_term
 from diamond.dsl.vocabulary.scheme import Replicas
-from diamond.dsl.vocabulary.tables import FAMILIES, find_argument, find_term
 
 # Maps `(family, name in the literature or other frameworks)` to the equivalent term.
 EQUIVALENT_TERMS = {

@@ -30,12 +30,12 @@ from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import Field, list_fields
-from diamond.dsl.vocabulary.check_value import describe_expected
-from diamond.dsl.vocabulary.constraints import ArgumentSpec, find_violation
+from diamond.dsl.vocabulary.base import units
+from diamond.dsl.vocabulary.base.arguments import Field, list_fields
+from diamond.dsl.vocabulary.base.check_value import describe_expected
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec, find_violation
 from diamond.dsl.vocabulary.phases import Scheduled
-from diamond.dsl.vocabulary.tables import FAMILIES, find_term
+from diamond.dsl.vocabulary.registry import FAMILIES, find_term
 
 # Declares the `N` in `X for N steps, then Y`.
 _PHASE_LENGTH = Field("for", ArgumentSpec(unit="steps", minimum=1), int, MISSING)

@@ -9,15 +9,18 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath, suggest_multiple
 from diamond.dsl.legality.timeline import iter_phases
-from diamond.dsl.vocabulary.arguments import Term, list_fields
+from diamond.dsl.vocabulary.base.arguments import Term, list_fields
+from diamond.dsl.vocabulary.base.check_value import check_value, deprecate_value
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
-from diamond.dsl.vocabulary.check_value import check_value, deprecate_value
 from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.phases import Scheduled
+from diamond.dsl.vocabulary.queries.traits import (
+    STREAMING_ARGUMENTS,
+    find_streaming_argument,
+)
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import STREAMING_ARGUMENTS, find_streaming_argument
 
 # Each round in flight takes a copy of the parameters.
 MAX_QUEUED_ROUNDS = 16

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.vocabulary.arguments import is_listed
+from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.regime import find_model_entry
-from diamond.dsl.vocabulary.roles import has_private_files, list_cohort_settings
+from diamond.dsl.vocabulary.queries.regime import find_model_entry
+from diamond.dsl.vocabulary.queries.roles import has_private_files, list_cohort_settings
+from diamond.dsl.vocabulary.registry import MODELS
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import MODELS
 
 
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:

@@ -12,8 +12,8 @@ from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
-from diamond.dsl.vocabulary.imported import Imported
-from diamond.dsl.vocabulary.regime import has_clusters
+from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.queries.regime import has_clusters
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

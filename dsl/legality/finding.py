@@ -14,8 +14,8 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT, Diagnostic, Label, Sch
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.records import record
+from diamond.dsl.vocabulary.registry import TermEntry
 from diamond.dsl.vocabulary.scheme import Axis
-from diamond.dsl.vocabulary.tables import TermEntry
 
 # Keys from the root of a scheme to a setting, e.g.
 # `("replicas", "site", "consistency")`.

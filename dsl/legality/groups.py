@@ -13,7 +13,11 @@ from fnmatch import fnmatchcase
 from diamond.dsl.legality.finding import Finding, SchemePath, format_names
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.groups import find_adapted_layer, find_group, is_target
+from diamond.dsl.vocabulary.queries.groups import (
+    find_adapted_layer,
+    find_group,
+    is_target,
+)
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Group, Train
 

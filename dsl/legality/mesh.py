@@ -14,11 +14,11 @@ from itertools import product
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
 from diamond.dsl.legality.timeline import list_clause_phases
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.parallelism import Ensemble, Population
 from diamond.dsl.vocabulary.phases import Auto
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import FAMILIES
 
 MAX_AXES = 16
 MAX_PHASES = 100

@@ -33,9 +33,9 @@ from diamond.dsl.vocabulary.models import (
     Transformer,
 )
 from diamond.dsl.vocabulary.parallelism import Tensor
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.registry import METRICS, MODELS, term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import METRICS, MODELS, term_name
 
 DIGITS_SIDE = 8  # Side length in pixels of the images in the `digits` dataset.
 

@@ -15,6 +15,7 @@ from diamond.dsl.legality.finding import (
     warn_no_effect,
 )
 from diamond.dsl.legality.timeline import get_axis_size, iter_phases, iter_segments
+from diamond.dsl.vocabulary.base.constraints import format_number
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import (
     Dgc,
@@ -31,7 +32,6 @@ from diamond.dsl.vocabulary.consistency import (
     Local,
     StaleSynchronous,
 )
-from diamond.dsl.vocabulary.constraints import format_number
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

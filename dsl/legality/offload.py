@@ -7,7 +7,6 @@ from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import NoCompression, OneBit, Qsgd
-from diamond.dsl.vocabulary.members import STALE_RULES
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.optax.traits import JOINS_LAYERS
 from diamond.dsl.vocabulary.parallelism import (
@@ -19,8 +18,9 @@ from diamond.dsl.vocabulary.parallelism import (
     Tensor,
     Zero,
 )
+from diamond.dsl.vocabulary.queries.members import STALE_RULES
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 # The other setting's place, its name with the reason, and a way out.
 Conflict = tuple[SchemePath, str, str]

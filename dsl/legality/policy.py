@@ -19,20 +19,20 @@ from diamond.dsl.legality.training import get_batch_size, list_batch_axes
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import ByLoss, Local
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.roles import (
     find_inter_site_axis,
     is_masked,
     replicas_agree_after,
 )
+from diamond.dsl.vocabulary.queries.traits import is_streaming, list_periods
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.sums import KMeans, learns_by_sums
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
-from diamond.dsl.vocabulary.traits import is_streaming, list_periods
 
 
 def check_policy(scheme: Scheme) -> Iterator[Finding]:

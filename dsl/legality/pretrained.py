@@ -10,9 +10,9 @@ from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

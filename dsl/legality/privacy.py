@@ -18,10 +18,10 @@ from diamond.dsl.vocabulary.parallelism import (
     Rows,
     Zero,
 )
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, iter_strategies
 from diamond.dsl.vocabulary.redundancy import Coded
-from diamond.dsl.vocabulary.roles import find_site_axis, iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 # The other setting's place, its name with the reason, and a way out.
 Conflict = tuple[SchemePath, str, str]

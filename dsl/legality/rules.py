@@ -13,31 +13,33 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from diamond.dsl.legality import (
-    adaptive_period,
     arguments,
-    centralization,
     cohort,
-    compression,
-    consistency,
     data,
     groups,
     layers,
-    masks,
     mesh,
     models,
     no_effect,
     offload,
-    onebit,
-    phases,
     policy,
     pretrained,
     privacy,
-    redundancy,
-    robust,
     sites,
-    streaming,
     sums,
     training,
+)
+from diamond.dsl.legality.exchanges import (
+    adaptive_period,
+    centralization,
+    compression,
+    consistency,
+    masks,
+    onebit,
+    phases,
+    redundancy,
+    robust,
+    streaming,
 )
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.parallelism import (
@@ -51,7 +53,7 @@ from diamond.dsl.legality.parallelism import (
     sequence,
     sharding,
 )
-from diamond.dsl.vocabulary.roles import has_ensemble
+from diamond.dsl.vocabulary.queries.roles import has_ensemble
 from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs, student_of
 from diamond.dsl.vocabulary.sums import learns_by_sums
 

@@ -16,16 +16,16 @@ from diamond.dsl.vocabulary.consistency import Local, Proximal, Scaffold
 from diamond.dsl.vocabulary.data import Chats, Images, Table, Text
 from diamond.dsl.vocabulary.partition import ByColumn, Dirichlet, Files, Labels
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.regime import has_clusters
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.regime import has_clusters
+from diamond.dsl.vocabulary.queries.roles import (
     SITE,
     find_site_axis,
     get_partition,
     has_ensemble,
     has_population,
 )
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_partition(scheme: Scheme) -> Iterator[Finding]:

@@ -10,12 +10,13 @@ from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.regressions import check_inference
 from diamond.dsl.legality.survival import check_survival
 from diamond.dsl.legality.transforms import check_terms
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.roles import has_ensemble
+from diamond.dsl.vocabulary.queries.roles import has_ensemble
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
 from diamond.dsl.vocabulary.sums import (
     Components,
@@ -24,7 +25,6 @@ from diamond.dsl.vocabulary.sums import (
     KMeans,
     learns_by_sums,
 )
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 
 _ACCEPTED = ("steps", "seed", "tolerance", "evaluate", "checkpoint")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.regime import find_model_entry
+from diamond.dsl.vocabulary.queries.regime import find_model_entry
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Describe, KaplanMeier, get_also
 

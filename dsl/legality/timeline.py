@@ -22,14 +22,14 @@ from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
-from diamond.dsl.vocabulary.roles import TermT, iter_strategies
-from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
-from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import (
+from diamond.dsl.vocabulary.queries.roles import TermT, iter_strategies
+from diamond.dsl.vocabulary.queries.traits import (
     exchanges_gradients,
     get_exchange_period,
     is_loose,
 )
+from diamond.dsl.vocabulary.registry import term_name
+from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 
 
 @record

@@ -8,7 +8,8 @@ method for the values that replicas exchange.
 import math
 from collections.abc import Iterator
 
-from diamond.dsl.legality.compression import get_feedback
+from diamond.dsl.legality.exchanges.compression import get_feedback
+from diamond.dsl.legality.exchanges.onebit import ADAM_OPTIMIZERS
 from diamond.dsl.legality.finding import (
     CLAUSES,
     RUN_LENGTH_LABEL,
@@ -18,7 +19,6 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.onebit import ADAM_OPTIMIZERS
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
@@ -28,8 +28,8 @@ from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
 from diamond.dsl.vocabulary.parallelism import DataParallel
 from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.registry import COMPRESSION, term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
-from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
 from diamond.dsl.vocabulary.training import Call
 
 

@@ -22,8 +22,8 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.records import record
 from diamond.dsl.syntax.grammar import iter_raw_tokens
 from diamond.dsl.syntax.tree_builder import get_span, parse_number
-from diamond.dsl.vocabulary.constraints import to_identifier
-from diamond.dsl.vocabulary.units import respell_unit
+from diamond.dsl.vocabulary.base.constraints import to_identifier
+from diamond.dsl.vocabulary.base.units import respell_unit
 
 # These limits bound the time, memory and recursion depth spent on hostile input.
 MAX_BYTES = 2**20

@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import partial
 
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import Field, is_listed, list_fields
+from diamond.dsl.vocabulary.base.arguments import Field, is_listed, list_fields
+from diamond.dsl.vocabulary.base.units import from_base_unit
 from diamond.dsl.vocabulary.hardware import Price
 from diamond.dsl.vocabulary.optax.signatures import ALIASES, find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.units import from_base_unit
 
 
 def format_term(term: object, with_defaults: bool = False) -> str:

@@ -12,7 +12,7 @@ from lark import Token
 
 from diamond.dsl.records import record
 from diamond.dsl.syntax.lexer import TokenStream
-from diamond.dsl.vocabulary.block_forms import find_block_form
+from diamond.dsl.vocabulary.queries.block_forms import find_block_form
 
 
 @record

@@ -24,9 +24,9 @@ from diamond.dsl.syntax.recovery import (
     respell_grouped_number,
 )
 from diamond.dsl.syntax.tree_builder import get_span
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.optax.signatures import find_signature
-from diamond.dsl.vocabulary.tables import FAMILIES, find_term
+from diamond.dsl.vocabulary.registry import FAMILIES, find_term
 
 # Wording of the "expected ..." line. The first row whose token types are all accepted
 # applies, so more specific rows come first.

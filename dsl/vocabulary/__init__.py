@@ -1,6 +1,6 @@
 """The language's terms (models, codecs, ...) as frozen, validated dataclasses."""
 
-from diamond.dsl.vocabulary.arguments import Term as Term
+from diamond.dsl.vocabulary.base.arguments import Term as Term
 from diamond.dsl.vocabulary.centralization import *
 from diamond.dsl.vocabulary.cohort import *
 from diamond.dsl.vocabulary.compression import *
@@ -22,6 +22,9 @@ from diamond.dsl.vocabulary.phases import list_phases as list_phases
 from diamond.dsl.vocabulary.policy import Policy as Policy
 from diamond.dsl.vocabulary.privacy import Private as Private
 from diamond.dsl.vocabulary.redundancy import *
+from diamond.dsl.vocabulary.registry import FAMILIES as FAMILIES
+from diamond.dsl.vocabulary.registry import TermEntry as TermEntry
+from diamond.dsl.vocabulary.registry import term_name as term_name
 from diamond.dsl.vocabulary.scheme import Axis as Axis
 from diamond.dsl.vocabulary.scheme import Link as Link
 from diamond.dsl.vocabulary.scheme import Parallel as Parallel
@@ -29,9 +32,6 @@ from diamond.dsl.vocabulary.scheme import Replicas as Replicas
 from diamond.dsl.vocabulary.scheme import Scheme as Scheme
 from diamond.dsl.vocabulary.scheme import Shard as Shard
 from diamond.dsl.vocabulary.sums import *
-from diamond.dsl.vocabulary.tables import FAMILIES as FAMILIES
-from diamond.dsl.vocabulary.tables import TermEntry as TermEntry
-from diamond.dsl.vocabulary.tables import term_name as term_name
 from diamond.dsl.vocabulary.training import *
 from diamond.dsl.vocabulary.transforms import *
 from diamond.dsl.vocabulary.vary import Choice as Choice

@@ -9,7 +9,7 @@ The algorithms are implemented in `compiler/exchange/centralization/`.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 ROBUST_MEANS = ("median", "trimmed", "clipped")
 

@@ -9,7 +9,7 @@
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 def _column_arg() -> Any:

@@ -11,7 +11,7 @@ The codecs are implemented in `compiler/exchange/compression/`.
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 # Describes error feedback on both the senders' and the aggregator's side.
 _FEEDBACK_PAPER = "zheng2019communication"

@@ -13,7 +13,7 @@ from typing import Any
 
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 # `...` cites the paper whenever the argument has a non-default value.
 _CITE_STREAMING_DILOCO = ((..., "douillard2025streaming"),)

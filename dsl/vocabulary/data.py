@@ -12,7 +12,7 @@ from typing import Any
 
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, Unlisted, arg
+from diamond.dsl.vocabulary.base.arguments import Term, Unlisted, arg
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg

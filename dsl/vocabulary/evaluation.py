@@ -11,7 +11,7 @@ These classes hold the arguments for three settings of the `train` block:
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 # A user-defined loss can report metrics under any name, so the direction of improvement
 # is inferred from how the name ends.

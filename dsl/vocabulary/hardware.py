@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 class Accelerator(NamedTuple):

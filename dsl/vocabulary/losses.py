@@ -7,7 +7,7 @@ one.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.plugins import PluginLoss
 
 

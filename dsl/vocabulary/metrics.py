@@ -8,7 +8,7 @@ not match the loss is rejected when the configuration is checked.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
     CrossEntropy,

@@ -9,8 +9,8 @@ Input and output sizes are inferred from the data. The nnx modules are in
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
-from diamond.dsl.vocabulary.imported import Imported as Imported
+from diamond.dsl.vocabulary.base.arguments import Term, arg
+from diamond.dsl.vocabulary.hub.imported import Imported as Imported
 from diamond.dsl.vocabulary.parallelism import MAX_ROWS
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.sums import SumsModel

@@ -8,7 +8,7 @@ The strategies are implemented in `compiler/parallelism/`.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression, NoCompression
 from diamond.dsl.vocabulary.evaluation import better_arg, metric_arg
 

@@ -10,7 +10,7 @@ one. These classes only hold validated arguments; `runtime/data/` applies them.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 class Partition(Term):

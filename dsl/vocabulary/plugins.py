@@ -16,10 +16,14 @@ from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, ClassVar, Literal
 
-from diamond.dsl.vocabulary.arguments import Term, arg, list_fields
+from diamond.dsl.vocabulary.base.arguments import Term, arg, list_fields
+from diamond.dsl.vocabulary.base.type_hints import (
+    SCALAR_TYPES,
+    find_item_type,
+    list_classes,
+)
 from diamond.dsl.vocabulary.optax import signatures
 from diamond.dsl.vocabulary.partition import Partition
-from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, find_item_type, list_classes
 
 _VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

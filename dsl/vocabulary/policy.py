@@ -6,12 +6,12 @@ the policy in a separate file and passes it with `--policy`:
     policy { every = 50; compression = [int8, int4]; bytes = 1 GB }
 
 `legality/policy.py` checks the frequency and the codecs statically. The runtime
-enforces the limits that depend on the data (`runtime/data/limits.py`), and the byte
+enforces the limits that depend on the data (`runtime/policy/limits.py`), and the byte
 limits, which depend on the size of the model.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression
 
 # The smallest cell that statistical offices commonly publish.

@@ -2,12 +2,12 @@
 
     train { privacy = private(epsilon = 3, delta = 1e-5, clip = 1) }
 
-`compiler/step/private.py` clips and adds noise. `runtime/privacy/` draws the samples,
-calibrates the noise and keeps the budget.
+`compiler/step/privacy/private.py` clips and adds noise. `runtime/privacy/` draws the
+samples, calibrates the noise and keeps the budget.
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 @record

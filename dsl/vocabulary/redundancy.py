@@ -7,7 +7,7 @@ methods let it go ahead without some of them:
 """
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 class Redundancy(Term):

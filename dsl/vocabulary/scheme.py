@@ -13,14 +13,15 @@ from dataclasses import fields, replace
 from typing import Any, TypeVar, get_args
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg, freeze_list, list_fields
+from diamond.dsl.vocabulary.base.arguments import Term, arg, freeze_list, list_fields
+from diamond.dsl.vocabulary.base.constraints import find_name_violation
+from diamond.dsl.vocabulary.base.type_hints import find_item_type, matches_hint
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.centralization import Centralization as Centralization
 from diamond.dsl.vocabulary.compression import Compression as Compression
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
-from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.data import _IGNORED, Chats, Data
 from diamond.dsl.vocabulary.hardware import MEASURED, Hardware, Hosts, Price
 from diamond.dsl.vocabulary.losses import CrossEntropy
@@ -31,7 +32,6 @@ from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.redundancy import Redundancy
 from diamond.dsl.vocabulary.training import Distill, Train
-from diamond.dsl.vocabulary.type_hints import find_item_type, matches_hint
 from diamond.dsl.vocabulary.vary import Choice, Range
 
 _Block = TypeVar("_Block", Train, Distill)

@@ -3,14 +3,14 @@
     site { files = "export.csv"; columns = [column(name = age, own = Alter)] }
 
 It has a file of its own, and is no part of a `Scheme`, so that nothing which stores or
-sends a scheme can carry it along. `runtime/data/site_data.py` applies it.
+sends a scheme can carry it along. `runtime/tables/description.py` applies it.
 """
 
 import dataclasses
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.data import Table
 
 

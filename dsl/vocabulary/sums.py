@@ -10,7 +10,7 @@ among sites. The models are in `runtime/sums/`.
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.transforms import Transform

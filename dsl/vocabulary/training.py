@@ -10,7 +10,7 @@ from typing import Any
 
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.evaluation import Best, Ema, Patience
 from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import Metric

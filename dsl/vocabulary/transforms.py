@@ -2,14 +2,14 @@
 
     model logistic { terms = [log(column = crp), interaction(columns = [arm, sex])] }
 
-A transform replaces its column, also in an interaction. `runtime/sums/design.py`
-computes them.
+A transform replaces its column, also in an interaction.
+`runtime/sums/regressions/design.py` computes them.
 """
 
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
 def _column_arg() -> Any:

@@ -21,8 +21,8 @@ from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
 from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.policy import Policy
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import (
     PARTY,
     SITE,
     count_sites,
@@ -43,18 +43,18 @@ from diamond.runtime.data.dataset import (
 from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.options import Descriptions, ReadOptions
-from diamond.runtime.data.site_encodings import has_scans
-from diamond.runtime.data.site_summaries import (
+from diamond.runtime.data.python.user_datasets import restore_tree
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.encodings import has_scans
+from diamond.runtime.data.sites.summaries import (
     coalesce,
     combine_local_sites,
     list_local_sites,
 )
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import restore_tree
 from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
-    from diamond.runtime.data.limits import DataLimits
+    from diamond.runtime.policy.limits import DataLimits
 
 
 def open_scheme_data(
@@ -106,7 +106,7 @@ def open_scheme_data(
     if config.target is None:
         raise DataError(NO_TARGET)
     with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.data.table.join import Parties, join_tables
+        from diamond.runtime.tables.sites.join import Parties, join_tables
     parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
     return join_tables(config, opener.options, parties)
 
@@ -260,7 +260,7 @@ class _Opener:
         config = replace(config, **changes, partition=None)
         if self.descriptions is None:
             return config
-        from diamond.runtime.data.site_data import apply_description
+        from diamond.runtime.tables.description import apply_description
 
         return apply_description(config, self.descriptions(site), site)
 
@@ -271,7 +271,7 @@ class _Opener:
         except DataError as error:
             text = str(error)
             if self.descriptions:
-                from diamond.runtime.data.site_data import name_own_columns
+                from diamond.runtime.tables.description import name_own_columns
 
                 text = name_own_columns(text, self.descriptions(site))
             share = f", which has 1/{count_sites(self.scheme)} of each batch"
@@ -289,7 +289,7 @@ def _make_opener(
 ) -> _Opener:
     train, partition, limits = scheme.train, get_partition(scheme), None
     if policies or scheme.policy:
-        from diamond.runtime.data.limits import make_limits
+        from diamond.runtime.policy.limits import make_limits
 
         limits = make_limits(scheme, root, policies)
     if descriptions and not (isinstance(scheme.data, Table) and partition == Files()):

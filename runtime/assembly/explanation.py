@@ -3,10 +3,10 @@
 from diamond.compiler.cost.machine import Machine, find_transport
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.islands.wire_format import describe_pushes
-from diamond.compiler.program.estimates import add_flops
-from diamond.compiler.program.explain_runs import describe_times
+from diamond.compiler.program.estimation.estimates import add_flops
+from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.dsl.vocabulary import Table
-from diamond.dsl.vocabulary.roles import count_sites, find_site_axis, is_masked
+from diamond.dsl.vocabulary.queries.roles import count_sites, find_site_axis, is_masked
 from diamond.runtime import targets
 from diamond.runtime.data.explain import (
     describe_chats,
@@ -14,7 +14,7 @@ from diamond.runtime.data.explain import (
     describe_reading,
     describe_sites,
 )
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.training.session import Session
 
 

@@ -11,17 +11,17 @@ from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import count_sites, is_masked
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.old_formats import CURRENT, FORMAT_2_MARKER, Rules, find_rules
 from diamond.runtime.data.options import Descriptions, ReadOptions
-from diamond.runtime.data.site_summaries import gather_site_metadata
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import UserDataset, flatten_dataset
+from diamond.runtime.data.python.user_datasets import UserDataset, flatten_dataset
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.flow import FLOW
+from diamond.runtime.data.sites.summaries import gather_site_metadata
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -31,7 +31,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 
 def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
@@ -45,7 +45,7 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
 def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
     """Returns the scheme with the model and the `inputs` that its checkpoints have."""
     if options.rules.misreads_configs and scheme.train.pretrained:
-        from diamond.runtime.weights.start import keep_format_1_model
+        from diamond.runtime.hub.pretrained.start import keep_format_1_model
 
         scheme = keep_format_1_model(scheme, options.root, options.log)
     data = options.rules.unset_empty_inputs(scheme.data, scheme.model)
@@ -73,7 +73,7 @@ def describe_start(
     """Returns what `inputs.json` keeps of a pretrained model and of a chat template."""
     if not (scheme.train.pretrained or isinstance(scheme.data, Chats)):
         return {}
-    from diamond.runtime.weights.pretrained_files import describe_pretrained
+    from diamond.runtime.hub.pretrained.pretrained_files import describe_pretrained
 
     return describe_pretrained(scheme, options, tokenizer)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from diamond.dsl import plugins
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.tables import find_term
+from diamond.dsl.vocabulary.registry import find_term
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.options import ReadOptions

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.tasks.decomposition import ReadBatch
-from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.tasks.user_code.decomposition import ReadBatch
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 
 
 class Examples(NamedTuple):
@@ -55,7 +55,7 @@ def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
     """
     if get_folder(scheme.model) is None:
         return parts
-    from diamond.runtime.weights.imported import open_imported
+    from diamond.runtime.hub.imported.open import open_imported
 
     model = open_imported(scheme, root)
     return replace(parts, model=model) if parts.model is None else parts
@@ -87,8 +87,8 @@ def build_task(
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
         return BuiltTask(parts.make_task(scheme, *examples), parts)
-    from diamond.runtime.tasks import front_ends
-    from diamond.runtime.weights.imported import start_model
+    from diamond.runtime.hub import front_ends
+    from diamond.runtime.hub.imported.open import start_model
 
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
     task = start_model(parts.make_task(scheme, *examples), parts.model, scheme, options)

@@ -13,12 +13,12 @@ from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
-from diamond.dsl.vocabulary.roles import iter_strategies
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, make_batch_shapes
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
+from diamond.runtime.data.python.user_datasets import FunctionDataset, count_held_out
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.metrics import list_metrics
@@ -80,7 +80,7 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
     scans = session.data.fingerprint.scans
     if len(scans) < 2 or not isinstance(session.scheme.data, Table):
         return
-    from diamond.runtime.data.table import comparison
+    from diamond.runtime.tables.sites import comparison
 
     grave, _ = comparison.compare_sites(scans, session.scheme.data, note)
     if grave:

@@ -13,7 +13,7 @@ from typing import Any
 import jax
 
 from diamond.dsl.vocabulary import Policy
-from diamond.dsl.vocabulary.roles import find_adaptive_period
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.assembly.explanation import list_disclosures
@@ -23,7 +23,7 @@ from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
@@ -32,8 +32,8 @@ from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run_directory import open_run
-from diamond.runtime.training.run_store import RunStore, open_store
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import RunStore, open_store
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.stack import open_engine

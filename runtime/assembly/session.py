@@ -11,9 +11,9 @@ from diamond.compiler.program.overlap_plan import (
 )
 from diamond.compiler.step.batch_tree import Template
 from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme
-from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime import devices
 from diamond.runtime.assembly import loading, methods, models
 from diamond.runtime.checkpoints.identity import describe_settings
@@ -22,8 +22,8 @@ from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.options import Descriptions, ReadOptions
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_arrays import FORMS
+from diamond.runtime.data.python.user_arrays import FORMS
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import (
     InvalidSchemeError,
     SetupError,
@@ -35,9 +35,9 @@ from diamond.runtime.processes.peers import (
     fail_together,
     share_links,
 )
-from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.task import make_task
-from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.tasks.user_code.model_inputs import CALL, describe_call
+from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.training.session import Session
 

@@ -8,17 +8,17 @@ more than their tokenizer and their classes, as they do for tables.
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Chats, Data, Table
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.tables import check_implementations
-from diamond.runtime.data import site_encodings
+from diamond.dsl.vocabulary.registry import check_implementations
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.open import READERS, explain_missing_library, read_examples
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.partition import partition_dataset, to_rows
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.python.user_datasets import restore_tree
+from diamond.runtime.data.sites import encodings
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.partition import partition_dataset, to_rows
 from diamond.runtime.data.source import ScanFormat, Source
-from diamond.runtime.data.user_datasets import restore_tree
 from diamond.runtime.failures import DataError
 
 
@@ -39,15 +39,15 @@ def find_source(config: Data) -> Source:
     if not isinstance(config, Table):
         return EXAMPLES
     with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.data.table.sites import TABLES
+        from diamond.runtime.tables.sites.agreement import TABLES
     return TABLES
 
 
 def find_scan_format(config: Data | None) -> ScanFormat:
     """Returns how the scans of such data are checked, which needs no extra."""
     if not isinstance(config, Table):
-        return site_encodings.ENCODINGS
-    from diamond.runtime.data.table.scans import TABLE_SCANS
+        return encodings.ENCODINGS
+    from diamond.runtime.tables.scans import TABLE_SCANS
 
     return TABLE_SCANS
 
@@ -56,12 +56,12 @@ def _read(config: Any, options: ReadOptions) -> Dataset:
     """Reads any data but a table. Examples that go to sites are numbered."""
     if isinstance(config, Chats):
         with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
-            from diamond.runtime.data.chats import open_chats
+            from diamond.runtime.hub.chats.dataset import open_chats
 
             data: Dataset = open_chats(config, options)
     else:
         if get_folder(options.model):
-            from diamond.runtime.data.imported import fit_to_model
+            from diamond.runtime.hub.imported.folder import fit_to_model
 
             config, options = fit_to_model(config, options)
         data = read_examples(config, options)
@@ -77,7 +77,7 @@ def _deal(data: Dataset, options: ReadOptions, num_sites: int) -> Dataset:
     return restore_tree(data, sites)
 
 
-EXAMPLES = Source(_read, _deal, site_encodings.scan_encoding, site_encodings.agree)
+EXAMPLES = Source(_read, _deal, encodings.scan_encoding, encodings.agree)
 
 # Fails at import if the language gains a kind of data that nothing reads.
 check_implementations(

@@ -18,9 +18,9 @@ from diamond.dsl.check.pretrained import locate_configs
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.data import get_path_arguments
-from diamond.dsl.vocabulary.hugging_face import CONFIG
-from diamond.dsl.vocabulary.imported import get_folder
-from diamond.dsl.vocabulary.roles import SITE
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry
 from diamond.runtime.buckets.homes import to_run_path
 from diamond.runtime.failures import SetupError, wrap_os_errors

@@ -32,8 +32,8 @@ from diamond.dsl.load import load_stored
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Range, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import has_population, unset_may_differ
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import has_population, unset_may_differ
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
 from diamond.runtime.data.dataset import CONTENTS_KEY, NUMBERED_FILE_KEY, Fingerprint

@@ -93,7 +93,7 @@ class LazyGroup(click.Group):
             return None
         name += "_" * keyword.iskeyword(name)
         with freeze_imports():
-            module = import_module(f"diamond.runtime.cli.{name}")
+            module = import_module(f"diamond.runtime.cli.commands.{name}")
         command: click.Command = getattr(module, name)
         return command
 

@@ -140,7 +140,7 @@ def _plan_variant(
     scheme, source_map = variant.load(overrides, link)
     check_support(scheme, "compare", InvalidSchemeError)
 
-    from diamond.compiler.program.estimates import add_work
+    from diamond.compiler.program.estimation.estimates import add_work
     from diamond.runtime.assembly.session import open_session
     from diamond.runtime.devices import keep_precision
     from diamond.runtime.planning.calibration import find_machine
@@ -162,7 +162,7 @@ def _read_costs(
     engine: "Engine | None",
 ) -> CostRow:
     from diamond.compiler.cost.step_time import estimate_step_time
-    from diamond.compiler.program.explain import count_dense_bytes
+    from diamond.compiler.program.explanation.explain import count_dense_bytes
     from diamond.runtime.comparison.measures import choose_engine
 
     if machine is None and engine == "actors":
@@ -235,7 +235,7 @@ def _label_rows(rows: Sequence[CostRow]) -> list[str]:
 
 def _format_rows(rows: Sequence[CostRow]) -> list[str]:
     """Returns the lines of the text table."""
-    from diamond.compiler.program.explain import format_ratio
+    from diamond.compiler.program.explanation.explain import format_ratio
 
     sent_header = f"sent over {_label_axis(rows)}"
     table = [["", sent_header, "of a dense all-reduce", "on the wire", "memory"]]

@@ -13,7 +13,10 @@ from pathlib import Path
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import count_member_devices
+from diamond.dsl.vocabulary.queries.members import count_member_devices
+from diamond.runtime.actors.launch import launch_islands
+from diamond.runtime.actors.transports.interface import Transport
+from diamond.runtime.actors.transports.processes import ProcessTransport
 from diamond.runtime.buckets.data_cache import open_root
 from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
@@ -21,9 +24,6 @@ from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.failures import SetupError
-from diamond.runtime.islands.launch import launch_islands
-from diamond.runtime.islands.transports.interface import Transport
-from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.monitoring.tensorboard import tensorboard
 from diamond.runtime.storage import lock
 from diamond.runtime.system.extras import format_extra_command
@@ -91,7 +91,7 @@ def _make_transport(
         raise SetupError(
             f"--ray needs Ray: install it with `{format_extra_command('ray')}`"
         )
-    from diamond.runtime.islands.transports.ray_actors import RayTransport
+    from diamond.runtime.actors.transports.ray_actors import RayTransport
 
     return RayTransport(
         arguments,

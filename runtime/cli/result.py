@@ -17,9 +17,9 @@ from diamond.runtime.reports.sections import Section, format_cell, format_sectio
 from diamond.runtime.storage.sites import label_sites
 
 if TYPE_CHECKING:
+    from diamond.runtime.actors.result import IslandCounts
     from diamond.runtime.inference.sums import Findings
     from diamond.runtime.inference.trained_run import TrainedRun
-    from diamond.runtime.islands.result import IslandCounts
     from diamond.runtime.training.result import TrainingResult
 
 _NO_COUNTS = dict.fromkeys(("meetings", "lost_members", "dropped_gradients"))
@@ -110,8 +110,8 @@ def _summarize_result(
     result: "TrainingResult", wire_bytes: Mapping[str, float]
 ) -> dict[str, str]:
     """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
+    from diamond.runtime.training.evaluation.site_metrics import find_worst_site
     from diamond.runtime.training.metrics import format_metrics
-    from diamond.runtime.training.site_metrics import find_worst_site
 
     rows = {"steps": f"{result.steps:,}"}
     if result.loss is not None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import click
 
-from diamond.dsl.vocabulary.roles import SITE
+from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.dsl.vocabulary.site_data import SiteData
 
 # Returns a site's description, given the site's index.

@@ -31,7 +31,7 @@ from diamond.runtime.assembly import preflight
 from diamond.runtime.assembly.loading import load_data
 from diamond.runtime.data import LocalDataset
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.engine import iter_steps

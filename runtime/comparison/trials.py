@@ -14,7 +14,7 @@ from typing import NamedTuple
 import jax
 
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.estimates import add_work
+from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.vocabulary import AllReduce, NoCompression, Replicas, Scheme, Zero
 from diamond.dsl.vocabulary.phases import list_phases
 from diamond.runtime.assembly.session import open_session

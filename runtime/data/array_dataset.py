@@ -147,7 +147,7 @@ class LocalDataset:
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.runtime.data.digits import open_digits
+        >>> from diamond.runtime.data.readers.digits import open_digits
         >>> local = LocalDataset(open_digits(Digits(batch=8), seed=0), slice(4, 8))
         >>> len(local.batch_at(0)["y"]), local.example_shapes()["y"].shape
         (4, (8,))

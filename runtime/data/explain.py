@@ -11,10 +11,10 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_table, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.roles import list_shared_columns
+from diamond.dsl.vocabulary.queries.roles import list_shared_columns
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import format_value
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 
 MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
 MAX_LISTED_COLUMNS = 8  # per row of `describe_reading`
@@ -33,7 +33,7 @@ def describe_sites(data: SiteDataset, axis: str) -> str:
 
     Example:
         >>> from diamond.runtime.data.dataset import Fingerprint
-        >>> from diamond.runtime.data.sites import SiteCounts
+        >>> from diamond.runtime.data.sites.dataset import SiteCounts
         >>> counts = (SiteCounts(4, 1, {7: 3, 2: 1}),)
         >>> print(describe_sites(SiteDataset({}, counts, 8, Fingerprint({})), "site"))
         examples of each member of `site`

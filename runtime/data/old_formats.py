@@ -17,13 +17,13 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.arguments import Unlisted
+from diamond.dsl.vocabulary.base.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import list_cohort_settings
-from diamond.runtime.data import corpus
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import list_cohort_settings
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.paths import find_files
+from diamond.runtime.data.readers import corpus
 from diamond.runtime.failures import DataError, as_data_error
 
 T = TypeVar("T")
@@ -123,7 +123,7 @@ def decode_image(path: Path, framing: Any) -> NDArray[np.uint8]:
     """Like `pixels.decode_image`, but clips at 255 and ignores transparency."""
     from PIL import Image, ImageOps  # optional
 
-    from diamond.runtime.data.pixels import READ_ERRORS
+    from diamond.runtime.data.readers.pixels import READ_ERRORS
 
     message = f"{path} cannot be read as an image"
     with as_data_error(message, READ_ERRORS), Image.open(path) as image:
@@ -135,7 +135,7 @@ def warn_of_pixels(paths: Sequence[Path], log: LogFn) -> None:
     """Warns of the first image that is deep or transparent."""
     from PIL import Image  # optional
 
-    from diamond.runtime.data.pixels import READ_ERRORS
+    from diamond.runtime.data.readers.pixels import READ_ERRORS
 
     for path in paths:
         # An unreadable image is reported when it is decoded.

@@ -13,11 +13,11 @@ from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme, has_epochs, replace_epochs
-from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.digits import open_digits
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.text import open_text
+from diamond.runtime.data.readers.arrays import open_arrays
+from diamond.runtime.data.readers.digits import open_digits
+from diamond.runtime.data.readers.text import open_text
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.extras import format_extra_command
 
@@ -52,7 +52,7 @@ def _read_text(config: Text, options: ReadOptions) -> Dataset:
 
 def _read_images(config: Images, options: ReadOptions) -> Dataset:
     with explain_missing_library("images", "Pillow"):
-        from diamond.runtime.data.images import open_images
+        from diamond.runtime.data.readers.images import open_images
     return open_images(config, options)
 
 

@@ -18,9 +18,9 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.lexer import lex, prepare_tokens
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.syntax.tree_builder import get_span
-from diamond.dsl.vocabulary.arguments import Field, list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS, SITE_BLOCK, BlockForm
+from diamond.dsl.vocabulary.base.arguments import Field, list_fields
 from diamond.dsl.vocabulary.optax.signatures import ALIASES
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS, SITE_BLOCK, BlockForm
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Axis, Parallel
 from diamond.runtime.editor import words
 from diamond.runtime.editor.document import Document

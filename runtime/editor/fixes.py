@@ -14,7 +14,7 @@ from diamond.dsl.records import record
 from diamond.dsl.syntax.lexer import lex, prepare_tokens
 from diamond.dsl.syntax.recovery import TOKEN_FIXES
 from diamond.dsl.syntax.tree_builder import get_span
-from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT
+from diamond.dsl.vocabulary.base.units import QUANTITY_BY_UNIT
 from diamond.runtime.editor.document import Document
 
 # These phrases of help give a replacement for exactly the text that is underlined.

@@ -16,13 +16,13 @@ from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.check.suggestions import describe_family
 from diamond.dsl.records import record
 from diamond.dsl.syntax.printer import build_node, format_node, format_statement
-from diamond.dsl.vocabulary.arguments import Field, is_listed, list_fields
-from diamond.dsl.vocabulary.block_forms import BlockForm
-from diamond.dsl.vocabulary.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.arguments import Field, is_listed, list_fields
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.units import QUANTITIES, UNITS
 from diamond.dsl.vocabulary.optax.check_call import EXPECTED_SCHEDULE
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Parameter
-from diamond.dsl.vocabulary.tables import FAMILIES
-from diamond.dsl.vocabulary.units import QUANTITIES, UNITS
+from diamond.dsl.vocabulary.queries.block_forms import BlockForm
+from diamond.dsl.vocabulary.registry import FAMILIES
 
 # Optimizers and schedules are not in `FAMILIES`, and have tables of their own. A
 # constant that is defined with `let` may hold a term of any family.

@@ -5,12 +5,12 @@ from collections.abc import Collection, Sequence
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.roles import is_masked
+from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.imported import Listing, digest_model
-from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.federation.farewell import encode_inputs, name_inputs
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.federation.site.farewell import encode_inputs, name_inputs
 from diamond.runtime.federation.study import Study, count_bytes
+from diamond.runtime.hub.imported.folder import Listing, digest_model
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.disclosure import describe_exchanges
 from diamond.runtime.policy.masks import describe_masks

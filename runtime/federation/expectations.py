@@ -14,12 +14,12 @@ import numpy as np
 from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.dsl.diagnostics.wording import shorten
+from diamond.runtime.actors.messages import NON_FINITE, READY, Array, Layouts
+from diamond.runtime.actors.rounds.protocol import SHARE_STATE, Instruction
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import is_count, is_finite
 from diamond.runtime.federation.study import Study
-from diamond.runtime.islands.messages import NON_FINITE, READY, Array, Layouts
-from diamond.runtime.islands.rounds.protocol import SHARE_STATE, Instruction
 from diamond.runtime.training.metrics import CONVERGED
 
 NOT_FINITE = "sent values that are not finite"

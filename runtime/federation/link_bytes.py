@@ -16,12 +16,13 @@ from diamond.compiler.plan import ITEM_BYTES, Plan
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import find_replica_dims
 from diamond.dsl.diagnostics.wording import format_bytes, format_table
-from diamond.dsl.vocabulary import Scheme, members
-from diamond.dsl.vocabulary.roles import get_partition
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries import members
+from diamond.dsl.vocabulary.queries.roles import get_partition
+from diamond.runtime.actors.messages import Layouts, Message, encode_message
+from diamond.runtime.actors.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.federation.network import traffic
 from diamond.runtime.federation.pieces import PIECE, Pieces
-from diamond.runtime.islands.messages import Layouts, Message, encode_message
-from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 
 
 class LinkBytes(NamedTuple):

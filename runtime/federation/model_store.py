@@ -7,15 +7,15 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.step.state import State
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.federation.growth import resize_meta
+from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
-from diamond.runtime.islands.messages import Array
-from diamond.runtime.islands.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
-from diamond.runtime.training.run_store import WAY_OUT, open_store
+from diamond.runtime.training.saving.run_store import WAY_OUT, open_store
 
 # Keys in a checkpoint's metadata. See `record.py` for the first.
 HISTORY, IS_COMMON = "history", "is_common"

@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES, REQUIRED_FILES
+from diamond.dsl.vocabulary.hub.imported import MAX_FILE_BYTES, REQUIRED_FILES
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.imported import Listing, digest_model, list_model_files
 from diamond.runtime.data.paths import is_hidden
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.federation.expectations import Expected
-from diamond.runtime.federation.guard import list_layouts, require
 from diamond.runtime.federation.protocol import FETCH, FILE, is_count
-from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.hub.imported.folder import Listing, digest_model, list_model_files
 from diamond.runtime.storage import files
 
 PIECE_BYTES = 4 * 2**20

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution, evaluate_collective
-from diamond.runtime.islands.messages import DTYPES, Array, Layouts
+from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 
 PIECE = "piece"  # the kind of their messages, in both directions
 # A piece costs about 150 bytes of headers, and the first one is not overlapped.

@@ -9,7 +9,7 @@
     MOMENTS         GATHERED, with the total of the tables' masked moments
     KEYS            nothing; it precedes each READY, and the first "train" has all
     SUMMARY         GATHERED, with every site's counts and shapes
-    READY           instructions, as in `islands/rounds/protocol.py`, or first a LAP
+    READY           instructions, as in `actors/rounds/protocol.py`, or first a LAP
                     with the MEANS of each round that the site missed (`mean_log.py`)
     "end"           FINISH, with the result
     SEND_MODEL      MODEL or DECLINE, to a site that lacks the result's checkpoint

@@ -15,13 +15,13 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.federation.backlog import Backlog
-from diamond.runtime.federation.guard import list_layouts, require
+from diamond.runtime.actors.coordination import Replies
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.rounds.protocol import CONTRIBUTE, Instruction
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.federation.coordinator.backlog import Backlog
 from diamond.runtime.federation.pieces import PIECE, Pieces
-from diamond.runtime.islands.coordination import Replies
-from diamond.runtime.islands.messages import Array, Message
-from diamond.runtime.islands.rounds.protocol import CONTRIBUTE, Instruction
-from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.federation.site.guard import list_layouts, require
 
 WAITING_BYTES = 16 * 2**20  # of memory, for the pieces that await those of slower sites
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from diamond.runtime.federation.protocol import is_count, is_finite
 from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
-from diamond.runtime.training.evaluations import LoggedMetrics
+from diamond.runtime.training.evaluation.evaluations import LoggedMetrics
 from diamond.runtime.training.result import TrainingResult
 
 # What every site is told, which excludes the metrics of other sites.

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import count_witnesses
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.queries.members import count_witnesses
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.scheme import has_epochs
 
 _METRICS = "its metrics", "remove it, and compare the sites' metrics yourself"

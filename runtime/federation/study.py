@@ -20,28 +20,32 @@ from diamond.compiler.step.task import PREDICTED
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import count_member_devices
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import get_partition, is_masked, replicas_agree_after
+from diamond.dsl.vocabulary.queries.members import count_member_devices
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import (
+    get_partition,
+    is_masked,
+    replicas_agree_after,
+)
+from diamond.runtime.actors.messages import Layouts
+from diamond.runtime.actors.rounds.state_transfer import (
+    find_private_names,
+    select_replica,
+)
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.robust import find_bypasses
-from diamond.runtime.islands.messages import Layouts
-from diamond.runtime.islands.rounds.state_transfer import (
-    find_private_names,
-    select_replica,
-)
 from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.training.evaluation.site_metrics import choose_bins
 from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session
-from diamond.runtime.training.site_metrics import choose_bins
 
 # Devices round the initial weights differently, in about the seventh digit.
 START_TOLERANCE = 1e-4

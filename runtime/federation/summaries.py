@@ -14,26 +14,27 @@ import ml_dtypes
 import numpy as np
 
 from diamond.dsl.vocabulary import Clicks, Scheme, Table
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.runtime.data import Batch, Dataset, site_summaries
+from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.data.site_summaries import SiteSummary, combine, combine_flows
-from diamond.runtime.data.sites import (
-    SiteCounts,
-    SiteDataset,
-    count_examples,
-    read_classes,
-)
-from diamond.runtime.data.user_arrays import Padded
-from diamond.runtime.data.user_datasets import (
+from diamond.runtime.data.python.user_arrays import Padded
+from diamond.runtime.data.python.user_datasets import (
     FunctionDataset,
     UserDataset,
     count_held_out,
     flatten_dataset,
     restore_tree,
 )
+from diamond.runtime.data.sites import summaries as site_summaries
+from diamond.runtime.data.sites.dataset import (
+    SiteCounts,
+    SiteDataset,
+    count_examples,
+    read_classes,
+)
+from diamond.runtime.data.sites.summaries import SiteSummary, combine, combine_flows
 from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
 from diamond.runtime.tasks.built_in import count_categories
 

@@ -22,7 +22,7 @@ from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configu
 from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.step.task import Params
-from diamond.dsl.vocabulary.hugging_face import count_positions
+from diamond.dsl.vocabulary.hub.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.functional import FunctionalModule
 

@@ -13,29 +13,22 @@ import numpy as np
 
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.groups import find_group
-from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.old_formats import FORMAT_1_MARKER
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
-from diamond.runtime.inference import export_target, export_torch
-from diamond.runtime.inference.predict import open_predictor
-from diamond.runtime.inference.sums import has_table, read_findings
-from diamond.runtime.inference.table_files import write_table
-from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
-from diamond.runtime.tasks.built_in import find_experts
-from diamond.runtime.weights.hugging_face import (
+from diamond.runtime.hub.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
     write_adapter,
     write_files,
     write_hugging_face,
 )
-from diamond.runtime.weights.pretrained_files import (
+from diamond.runtime.hub.pretrained.pretrained_files import (
     GENERATION_CONFIG,
     GENERIC_TOKENIZER,
     ORIGIN_KEY,
@@ -43,8 +36,15 @@ from diamond.runtime.weights.pretrained_files import (
     decode_files,
     find_end_tokens,
 )
+from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.inference import export_target, export_torch
+from diamond.runtime.inference.predict import open_predictor
+from diamond.runtime.inference.sums import has_table, read_findings
+from diamond.runtime.inference.table_files import write_table
+from diamond.runtime.inference.trained_run import TrainedRun, read_run
+from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
+from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
-from diamond.runtime.weights.start import TOKENIZER
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
 # A name with one of these endings asks for a format, and any other names a directory.

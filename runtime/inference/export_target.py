@@ -12,23 +12,23 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.outputs import check_replaceable
-from diamond.runtime.weights.hugging_face import (
+from diamond.runtime.hub.pretrained.hugging_face import (
     ADAPTER_CONFIG,
     ADAPTER_FILE,
     FILES_KEY,
     METADATA,
     parse_json_without_code,
 )
-from diamond.runtime.weights.pretrained_files import (
+from diamond.runtime.hub.pretrained.pretrained_files import (
     ORIGIN_KEY,
     digest_weights,
     list_files,
 )
+from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.storage.outputs import check_replaceable
 from diamond.runtime.weights.safetensors import READ_ERRORS, read_metadata
 
 # Settings of a base model's `config.json` that an export may change.

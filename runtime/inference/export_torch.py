@@ -6,15 +6,18 @@ and timm need their config files too. A run keeps the model's graph and those fi
 from which this module restores what is missing.
 """
 
-from diamond.dsl.vocabulary import imported
-from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.hub import imported
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.data.imported import read_folder
+from diamond.runtime.hub.imported.folder import read_folder
+from diamond.runtime.hub.imported.open import read_graph
+from diamond.runtime.hub.pretrained.hugging_face import (
+    format_json,
+    parse_json_without_code,
+)
+from diamond.runtime.hub.pretrained.pretrained_files import decode_files
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
-from diamond.runtime.weights.imported import read_graph
-from diamond.runtime.weights.pretrained_files import decode_files
 from diamond.runtime.weights.safetensors import Tensors
 
 

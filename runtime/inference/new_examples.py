@@ -21,18 +21,18 @@ from numpy.typing import NDArray
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.dsl.vocabulary.losses import Loss
-from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import old_formats, site_data
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import cast_array
-from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
-from diamond.runtime.data.imported import choose_framing, find_folder
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
-from diamond.runtime.data.user_arrays import FORMS, order_columns, read_forms
+from diamond.runtime.data.python.user_arrays import FORMS, order_columns, read_forms
+from diamond.runtime.data.readers.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.hub.imported.folder import choose_framing, find_folder
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.inference.tree_inputs import (
     cast_like,
@@ -42,7 +42,8 @@ from diamond.runtime.inference.tree_inputs import (
     open_tree,
 )
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
+from diamond.runtime.tables import description as described
+from diamond.runtime.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 
 Array = NDArray[Any]
 Source = Any  # Paths, an array, or a tree or dataset of arrays.
@@ -227,8 +228,8 @@ def _read_arrays(file: Path, key: str | None = None) -> Any:
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:
     # These modules need the optional Pillow.
-    from diamond.runtime.data.image_folders import select_images
-    from diamond.runtime.data.pixels import decode_image, normalize_pixels
+    from diamond.runtime.data.readers.image_folders import select_images
+    from diamond.runtime.data.readers.pixels import decode_image, normalize_pixels
 
     paths = []
     notices: list[str] = []
@@ -270,31 +271,31 @@ def _read_described(
     if own is None:
         return _read_table(run, data, source, ids)
     try:
-        return _read_table(run, site_data.apply_description(data, own), source, ids)
+        return _read_table(run, described.apply_description(data, own), source, ids)
     except DataError as error:
-        raise DataError(site_data.name_own_columns(str(error), own)) from error
+        raise DataError(described.name_own_columns(str(error), own)) from error
 
 
 def _read_table(
     run: TrainedRun, data: Table, source: Path, ids: Sequence[str]
 ) -> NewExamples:
     # These modules need the optional pyarrow.
-    from diamond.runtime.data.table.cohort import drops_categories
-    from diamond.runtime.data.table.columns import (
+    from diamond.runtime.tables.files.columns import (
         list_columns,
         match_columns,
         read_strings,
     )
-    from diamond.runtime.data.table.inputs import InputEncoder, read_new_rows
-    from diamond.runtime.data.table.pieces import make_exact
-    from diamond.runtime.data.table.reading import Reading, open_new_rows
-    from diamond.runtime.data.table.roles import check_logarithms
-    from diamond.runtime.data.table.scans import (
+    from diamond.runtime.tables.files.pieces import make_exact
+    from diamond.runtime.tables.files.reading import Reading, open_new_rows
+    from diamond.runtime.tables.rows.cohort import drops_categories
+    from diamond.runtime.tables.rows.inputs import InputEncoder, read_new_rows
+    from diamond.runtime.tables.rows.roles import check_logarithms
+    from diamond.runtime.tables.rows.text_column import open_text_column
+    from diamond.runtime.tables.scans import (
         ColumnLayout,
         TableStats,
         lists_to_tuples,
     )
-    from diamond.runtime.data.table.text_column import open_text_column
 
     folder = find_folder(run.scheme.model, run.directory, is_run=True)
     text, notices = open_text_column(data, folder), list[str]()
@@ -316,7 +317,7 @@ def _read_table(
             "a single table: retrain with distinct names"
         )
     readings = [Reading(**state.get("reading", {})) for state in states]
-    if readings[0].is_described and not isinstance(data, site_data.DescribedTable):
+    if readings[0].is_described and not isinstance(data, described.DescribedTable):
         notices.append(
             "this run read its table with --site-data: without it, the new rows must "
             "have the study's codes and units"

@@ -16,11 +16,11 @@ import numpy as np
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.step.lookups import find_host, make_row_finder, select_tables
-from diamond.dsl.vocabulary.imported import Imported
+from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data.dataset import LogFn, no_log
@@ -48,7 +48,7 @@ from diamond.runtime.inference.trained_run import (
     read_run,
 )
 from diamond.runtime.tasks.built_in import find_experts
-from diamond.runtime.tasks.user_metrics import (
+from diamond.runtime.tasks.user_code.user_metrics import (
     FORWARD_ADVICE,
     Forward,
     check_output_rows,

@@ -9,17 +9,23 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.imported import PREPROCESSING_FILE
+from diamond.dsl.vocabulary.hub.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.text import BYTE_VOCAB_SIZE
+from diamond.runtime.data.readers.text import BYTE_VOCAB_SIZE
 from diamond.runtime.failures import (
     InvalidSchemeError,
     as_data_error,
     wrap_value_errors,
 )
+from diamond.runtime.hub.imported.folder import find_folder
+from diamond.runtime.hub.pretrained.pretrained_files import (
+    ALLOWED_FILES,
+    decode_files,
+    find_end_tokens,
+)
+from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference.decoders import (
     CachedDecoder,
     PlainDecoder,
@@ -27,12 +33,6 @@ from diamond.runtime.inference.decoders import (
     sample_tokens,
 )
 from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
-from diamond.runtime.weights.pretrained_files import (
-    ALLOWED_FILES,
-    decode_files,
-    find_end_tokens,
-)
-from diamond.runtime.weights.start import TOKENIZER
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
@@ -70,7 +70,7 @@ class Conversation:
 
     def __init__(self, run_dir: Path, system: str | None, note: LogFn) -> None:
         with explain_missing_library("chats", "jinja2"):
-            from diamond.runtime.data.chat_template import ChatTemplate
+            from diamond.runtime.hub.chats.template import ChatTemplate
         self._decoder, self._tokenizer, self._ends, files = _open_model(
             read_run(run_dir)
         )

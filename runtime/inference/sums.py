@@ -14,9 +14,7 @@ from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic, get_terms, learns_by_sums
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.data.flow import read_flow
-from diamond.runtime.data.table.values import make_sort_key
-from diamond.runtime.data.table.wildcards import select_columns
+from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -31,10 +29,12 @@ from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import COLUMNS, read_columns
 from diamond.runtime.sums.contract import Arrays, Columns, Records
-from diamond.runtime.sums.design import Design
 from diamond.runtime.sums.passes import IS_DONE
+from diamond.runtime.sums.regressions.design import Design
+from diamond.runtime.tables.values import make_sort_key
+from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.training.saving.saved_weights import read_weights
 from diamond.runtime.training.session import Session
 
 BATCH_SIZE = 8192

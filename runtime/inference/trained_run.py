@@ -17,15 +17,20 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.imported import KEPT_FOLDER, Imported
+from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
-from diamond.runtime.data.user_arrays import FORMS
+from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
-from diamond.runtime.graphs.module import GraphModule
+from diamond.runtime.hub.front_ends import (
+    convert_for_inference,
+    is_torch_module,
+)
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.imported.open import read_graph
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
@@ -38,15 +43,10 @@ from diamond.runtime.storage.run_layout import (
 )
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories, find_experts
-from diamond.runtime.tasks.front_ends import (
-    convert_for_inference,
-    is_torch_module,
-)
-from diamond.runtime.tasks.user_parts import make_plugin_model
-from diamond.runtime.training.evaluations import find_best_step
+from diamond.runtime.tasks.user_code.user_parts import make_plugin_model
+from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
-from diamond.runtime.training.saved_weights import read_weights
-from diamond.runtime.weights.imported import read_graph
+from diamond.runtime.training.saving.saved_weights import read_weights
 from diamond.runtime.weights.safetensors import Tensors
 
 UserModel = nnx.Module | ModuleFactory

@@ -25,8 +25,12 @@ from flax import nnx
 from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.dsl.vocabulary.groups import ADAPTER_KEY, find_adapted_layer, is_target
 from diamond.dsl.vocabulary.models import Lora
+from diamond.dsl.vocabulary.queries.groups import (
+    ADAPTER_KEY,
+    find_adapted_layer,
+    is_target,
+)
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.functional import ModuleFactory, select_submodule

@@ -20,7 +20,7 @@ from diamond.dsl.vocabulary.models import (
     Transformer,
 )
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.clicks import ClicksModule
 from diamond.runtime.models.convnet import ConvNetModule

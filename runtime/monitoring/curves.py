@@ -17,7 +17,7 @@ from diamond.runtime.monitoring.status import read_run_info
 from diamond.runtime.storage.bucket_paths import show_urls
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type
-from diamond.runtime.training.evaluations import find_best_step
+from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import is_number, iter_records, read_evaluations
 
 MAX_POINTS = 600  # that a curve keeps of each kind, about one for each pixel of a panel

@@ -32,7 +32,7 @@ from diamond.runtime.storage.run_layout import (
 )
 from diamond.runtime.storage.sites import read_presence, read_site_names
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.training.evaluations import should_stop_early
+from diamond.runtime.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
     EVALUATION_KEYS,
     Record,
@@ -124,7 +124,7 @@ def read_status(run_dir: Path) -> RunStatus:
 
     Example:
         >>> import tempfile
-        >>> from diamond.runtime.training.run_directory import open_run
+        >>> from diamond.runtime.training.saving.run_directory import open_run
         >>> run_dir = Path(tempfile.mkdtemp())
         >>> with open_run(run_dir, "tiny", steps=10):
         ...     read_status(run_dir).state

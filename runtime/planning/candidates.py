@@ -12,7 +12,7 @@ from diamond.compiler.cost.money import RunCost, estimate_runs
 from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.passes import replan
 from diamond.compiler.plan import Exchange, Plan
-from diamond.compiler.program.estimates import (
+from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
     add_work_and_activations,
 )

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from diamond.compiler.cost.machine import Engine
 from diamond.compiler.cost.money import RunCost
-from diamond.dsl.vocabulary.units import UNITS
+from diamond.dsl.vocabulary.base.units import UNITS
 
 Objective = Literal["time", "money", "memory"]
 _TIME_UNITS = {**UNITS["seconds"], "m": 60, "d": 24 * 3600}

@@ -25,7 +25,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.dsl.vocabulary.phases import Epochs
-from diamond.dsl.vocabulary.roles import get_partition, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import get_partition, iter_strategies
 from diamond.runtime.planning.priors_table import (
     LEAST_EXCESS,
     MAX_RATIO,

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary import Local, NoCompression, Pipelined, Synchronous
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 
 PATH = Path(__file__).with_name("penalties.json")
 # Most trials have this many members. The others only scale their results.

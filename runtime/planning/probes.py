@@ -21,7 +21,7 @@ from diamond.compiler.cost.machine import CODING_BYTES, Machine
 from diamond.compiler.exchange.compression.int8 import int8
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.program.estimates import add_work
+from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.assembly.session import open_session

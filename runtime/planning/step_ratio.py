@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Ema, Replicas, Scheme
-from diamond.dsl.vocabulary.roles import get_partition
+from diamond.dsl.vocabulary.queries.roles import get_partition
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import (
     NO_TARGET,

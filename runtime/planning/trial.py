@@ -32,9 +32,9 @@ from diamond.dsl.vocabulary import (
     Transformer,
 )
 from diamond.dsl.vocabulary.phases import Epochs, list_phases
-from diamond.dsl.vocabulary.roles import find_site_axis, get_partition
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, get_partition
+from diamond.dsl.vocabulary.queries.traits import get_exchange_period
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.traits import get_exchange_period
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError

@@ -9,10 +9,10 @@ from typing import Any
 from diamond.dsl.vocabulary.data import Data, Table
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.partition import to_rows
+from diamond.runtime.data.sites.partition import to_rows
 from diamond.runtime.data.source import Source
+from diamond.runtime.policy.limits import DataLimits
 
 
 def read_within_limits(
@@ -20,7 +20,7 @@ def read_within_limits(
 ) -> Any:
     """Like `source.read`, but raises `DataError` for data that a policy protects."""
     if isinstance(config, Table):  # Only a table needs pyarrow.
-        from diamond.runtime.data.table.limits import scan_within_limits
+        from diamond.runtime.policy.table_limits import scan_within_limits
 
         return scan_within_limits(config, options, limits)
     limits.check_sources(config, options)

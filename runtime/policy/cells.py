@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary.regime import has_clusters
+from diamond.dsl.vocabulary.queries.regime import has_clusters
 from diamond.dsl.vocabulary.sums import (
     Components,
     Describe,
@@ -23,12 +23,12 @@ from diamond.dsl.vocabulary.sums import (
 )
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import CLUSTER, EVENT
-from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums.contract import Columns, StudyRows
-from diamond.runtime.sums.design import Design, Variable
 from diamond.runtime.sums.moments import Array
+from diamond.runtime.sums.regressions.design import Design, Variable
 from diamond.runtime.sums.rows import list_blocks, make_rows
+from diamond.runtime.tables.wildcards import select_columns
 
 ROWS_PER_UNKNOWN = 3  # DataSHIELD's rule. With fewer, a model nearly repeats its rows.
 MAX_NAMED_CELLS = 4

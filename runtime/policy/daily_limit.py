@@ -16,7 +16,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import raise_findings
 from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.roles import find_inter_site_axis
+from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.policy.ledger import Ledger
 from diamond.runtime.policy.sent_bytes import (

@@ -16,8 +16,8 @@ from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
-from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import (
     find_inter_site_axis,
     find_site_axis,
     has_private_files,
@@ -25,11 +25,11 @@ from diamond.dsl.vocabulary.roles import (
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.site_summaries import shares_class_counts
-from diamond.runtime.data.table.scans import ColumnLayout, list_measured
-from diamond.runtime.data.user_arrays import FORMS
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_arrays import FORMS
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sites.summaries import shares_class_counts
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
+from diamond.runtime.tables.scans import ColumnLayout, list_measured
 from diamond.runtime.training.session import Session
 
 MAX_LISTED_NAMES = 12
@@ -47,7 +47,7 @@ def describe_statistics(
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.runtime.data.digits import open_digits
+        >>> from diamond.runtime.data.readers.digits import open_digits
         >>> scheme = Scheme("a", data=Digits())
         >>> describe_statistics(scheme, open_digits(scheme.data, seed=0))[-1]
         'the number of classes'

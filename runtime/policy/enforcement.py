@@ -4,11 +4,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.roles import find_inter_site_axis, is_masked
+from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis, is_masked
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.limits import make_limits
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.policy.cells import check_cells
 from diamond.runtime.policy.daily_limit import (
@@ -17,6 +16,7 @@ from diamond.runtime.policy.daily_limit import (
     enforce_policies,
 )
 from diamond.runtime.policy.disclosure import count_loss_steps
+from diamond.runtime.policy.limits import make_limits
 from diamond.runtime.processes import Peers
 from diamond.runtime.sums.method import BySums
 from diamond.runtime.training.session import Session

@@ -1,7 +1,7 @@
 """Says what masked sums hide of a site, and what they do not."""
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.roles import count_sites, is_masked
+from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 
 
 def describe_masks(scheme: Scheme) -> str:

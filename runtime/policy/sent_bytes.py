@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 
 
 def averages_after(scheme: Scheme, num_steps: int) -> bool:

@@ -21,8 +21,8 @@ from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.prefetch import DEFAULT_DEPTH
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.privacy.promise import (

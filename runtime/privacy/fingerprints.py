@@ -26,7 +26,7 @@ from diamond.runtime.data.dataset import (
     merge_dicts,
 )
 from diamond.runtime.data.paths import load_cached, stat_file
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 
 
 def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:

@@ -11,7 +11,7 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.dsl.vocabulary import Chats, Images, Policy, Scheme, Table, Text
-from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.runtime.failures import SetupError
 from diamond.runtime.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.storage.run_layout import PRIVACY_FILE

@@ -19,7 +19,7 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.step.secret_noise import KEY_WORDS
+from diamond.compiler.step.privacy.secret_noise import KEY_WORDS
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.vocabulary import Private, Scheme
@@ -31,10 +31,10 @@ from diamond.runtime.data.dataset import (
     concat_batches,
     make_batch_shapes,
 )
-from diamond.runtime.data.partition import to_rows
+from diamond.runtime.data.python.user_datasets import UserDataset
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import UserDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.partition import to_rows
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.accounting import Mechanism, calibrate_sigma
 

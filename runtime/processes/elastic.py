@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from diamond.dsl.legality import iter_findings
 from diamond.dsl.vocabulary import ParameterServer, Scheme
-from diamond.dsl.vocabulary.roles import get_partition
+from diamond.dsl.vocabulary.queries.roles import get_partition
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.layout import check_process_count, join_choices

@@ -24,5 +24,5 @@ class LaunchedProcess(NamedTuple):
     progress: Progress
 
 
-# Set by `cli/script.py` while the script runs. None in a script started directly.
+# Set by `diamondc script` while the script runs. None in a script started directly.
 LAUNCHED: ContextVar[LaunchedProcess | None] = ContextVar("LAUNCHED", default=None)

@@ -37,7 +37,10 @@ from diamond.runtime.reference import (
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.coded import assign_batch_shards
 from diamond.runtime.reference.consistency import periods
-from diamond.runtime.reference.consistency.tables import get_rule, is_param_exchange_due
+from diamond.runtime.reference.consistency.registry import (
+    get_rule,
+    is_param_exchange_due,
+)
 from diamond.runtime.reference.model_variables import (
     average_variables,
     differentiate_jointly,

@@ -17,8 +17,8 @@ import jax
 
 from diamond.dsl.vocabulary import AllReduce
 from diamond.runtime.reference import compression, jax_ops
+from diamond.runtime.reference.centralization.registry import exchange_group
 from diamond.runtime.reference.centralization.robust import take_median
-from diamond.runtime.reference.centralization.tables import exchange_group
 from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.shards import LeafSlices, put_slices, take_slices
 from diamond.runtime.reference.state import PerMember, ReferenceState

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import vectors
 from diamond.runtime.reference.centralization import gossip
-from diamond.runtime.reference.consistency.tables import RULES
+from diamond.runtime.reference.consistency.registry import RULES
 from diamond.runtime.reference.exchange import init_codec_states
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis

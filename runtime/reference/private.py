@@ -1,8 +1,8 @@
 """NumPy reference for the gradient of a differentially private step (DP-SGD).
 
 It takes one example after another, to check the compiled step of
-`compiler/step/private.py`. For a device whose examples have the gradients g_i and the
-weights w_i, with the clipping norm C, the noise scale s and the secret key k:
+`compiler/step/privacy/private.py`. For a device whose examples have the gradients g_i
+and the weights w_i, with the clipping norm C, the noise scale s and the secret key k:
 
     g = sum_i w_i g_i min(1, C / |g_i|) + s C z(k)
 

@@ -36,7 +36,7 @@ from diamond.dsl.vocabulary import (
     Term,
     list_phases,
 )
-from diamond.dsl.vocabulary.traits import exchanges_gradients, is_loose
+from diamond.dsl.vocabulary.queries.traits import exchanges_gradients, is_loose
 from diamond.runtime.reference import warmup
 from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.shards import UNSHARDED, ReplicaSharding, list_groups

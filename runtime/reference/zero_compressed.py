@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary import Expert, NoCompression, Scheme, Term, Zero
 from diamond.runtime.reference import compression, shards, vectors
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS
+from diamond.runtime.reference.compression.registry import BLOCK_CODECS
 from diamond.runtime.reference.consistency.fragments import get_layer_key
 from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.shards import LeafSlices, ReplicaSharding

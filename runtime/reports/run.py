@@ -9,7 +9,7 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.checkpoints.manifest import read_manifest
-from diamond.runtime.data.flow import read_flow
+from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.federation.record import CHANGE, read_record, read_site_file
 from diamond.runtime.inference.sums import has_table, read_findings

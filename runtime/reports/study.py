@@ -14,7 +14,7 @@ from diamond.runtime.reports.sections import (
     format_records,
 )
 from diamond.runtime.sums.contract import Records
-from diamond.runtime.sums.regression_tables import INTERCEPT
+from diamond.runtime.sums.regressions.regression_tables import INTERCEPT
 
 MAX_TIMES = 11  # of a survival curve, in its table and under its picture
 REGRESSION_KEYS = {

@@ -2,7 +2,7 @@
 
 Every event has a name under `event`, a `time` in seconds since 1970, and a `serial`
 number that counts from 0 for each writer, so that missing lines show. Old logs have a
-text as the `time` of "hosts". `supervisor/report.py` and `islands/journal.py` describe
+text as the `time` of "hosts". `supervisor/report.py` and `actors/journal.py` describe
 the events.
 """
 

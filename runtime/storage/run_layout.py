@@ -30,8 +30,8 @@ from typing import Any
 
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
-from diamond.dsl.vocabulary.imported import GRAPH_FILE, KEPT_FOLDER, MAX_FILE_BYTES
+from diamond.dsl.vocabulary.hub.hugging_face import SINGLE_FILE
+from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE, KEPT_FOLDER, MAX_FILE_BYTES
 from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import check_type, parse_json

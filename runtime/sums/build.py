@@ -13,6 +13,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.sums import (
     Components,
     Cox,
@@ -26,18 +27,17 @@ from diamond.dsl.vocabulary.sums import (
     get_also,
     get_terms,
 )
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.sums.components import components
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
-from diamond.runtime.sums.cox import cox
-from diamond.runtime.sums.describe import describe
-from diamond.runtime.sums.design import Design
-from diamond.runtime.sums.factors import factors
 from diamond.runtime.sums.joined import join_sums
-from diamond.runtime.sums.kaplan_meier import kaplan_meier
-from diamond.runtime.sums.kmeans import kmeans
-from diamond.runtime.sums.regression import regression
+from diamond.runtime.sums.models.components import components
+from diamond.runtime.sums.models.describe import describe
+from diamond.runtime.sums.models.factors import factors
+from diamond.runtime.sums.models.kaplan_meier import kaplan_meier
+from diamond.runtime.sums.models.kmeans import kmeans
+from diamond.runtime.sums.regressions.cox import cox
+from diamond.runtime.sums.regressions.design import Design
+from diamond.runtime.sums.regressions.regression import regression
 
 MODELS: dict[type, SumsFactory] = {
     Linear: regression,

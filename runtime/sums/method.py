@@ -15,7 +15,7 @@ from diamond.runtime.checkpoints.identity import Meta
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.processes.peers import Peers, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.build import make_sums

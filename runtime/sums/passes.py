@@ -24,8 +24,8 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults, gather_locally
-from diamond.runtime.data.sites import SiteCounts, SiteDataset
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.sums.rows import add_up, join_blocks, list_blocks, make_rows
 from diamond.runtime.training.engine import FitError

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.varied import can_vary_in_state, find_number
-from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.policy.daily_limit import allows_extra_evaluations
 from diamond.runtime.tasks.varied import vary_task
 from diamond.runtime.training.session import Session

@@ -47,7 +47,7 @@ from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.proposals import Proposer

@@ -7,7 +7,7 @@ from fractions import Fraction
 from typing import Any, get_args
 
 from diamond.dsl.syntax.tree_builder import parse_number
-from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT, UNITS
+from diamond.dsl.vocabulary.base.units import QUANTITY_BY_UNIT, UNITS
 from diamond.runtime.training.trial import Status
 
 

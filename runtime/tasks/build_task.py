@@ -63,7 +63,7 @@ from diamond.runtime.tasks.precision import (
     widen_to_fp64,
 )
 from diamond.runtime.tasks.task_optimizer import make_optimizer
-from diamond.runtime.tasks.user_measure import measure_values, report_values
+from diamond.runtime.tasks.user_code.user_measure import measure_values, report_values
 
 
 def build_task(

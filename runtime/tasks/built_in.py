@@ -27,13 +27,13 @@ from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open import read_examples
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.data.python.user_datasets import flatten_dataset
 from diamond.runtime.models import (
     FunctionalModule,
     ModuleFactory,
@@ -44,9 +44,9 @@ from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.objective import make_objective
-from diamond.runtime.tasks.pipeline_checks import check_loss_of_outputs
 from diamond.runtime.tasks.stages import make_stage_parts, split_transformer
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
+from diamond.runtime.tasks.user_code.pipeline_checks import check_loss_of_outputs
 
 # JAX caches traces and executables by function identity. Caching models and tasks lets
 # schemes that train the same model, e.g. in a comparison, share that work.

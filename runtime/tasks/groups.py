@@ -26,7 +26,7 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import Finding, format_names, raise_findings
 from diamond.dsl.legality.groups import GROUPS, check_group_paths
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.groups import find_group
+from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.muon.matrices import format_path

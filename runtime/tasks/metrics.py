@@ -30,10 +30,10 @@ from diamond.dsl.vocabulary.metrics import (
     TopKAccuracy,
     supports_loss,
 )
-from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
+from diamond.runtime.data.readers.arrays import is_one_hot
 from diamond.runtime.tasks.losses import make_example_losses
 from diamond.runtime.tasks.targets import to_classes
 from diamond.runtime.tasks.tracing import trace_model_state

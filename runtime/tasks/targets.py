@@ -17,13 +17,13 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Arrays
 from diamond.dsl.vocabulary.losses import CrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.arrays import is_one_hot
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.readers.arrays import is_one_hot
+from diamond.runtime.data.sites.dataset import SiteDataset
 
 INVALID_CLASS = -(2**31)  # marks an invalid target, whose loss becomes NaN
 

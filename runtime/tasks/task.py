@@ -21,10 +21,10 @@ from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
 from diamond.dsl.vocabulary.parallelism import Pipeline
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.models import ModuleFactory, functionalize
 from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.models.stacked import with_stacked_blocks
@@ -32,16 +32,16 @@ from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import make_built_in_task
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.objective import make_objective
-from diamond.runtime.tasks.pipeline_checks import (
-    check_stages,
-    describe_parts,
-    find_unsupported_variable,
-)
 from diamond.runtime.tasks.stages import make_stage_parts
 from diamond.runtime.tasks.targets import balance_classes
 from diamond.runtime.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.tasks.tracing import inspect_module
-from diamond.runtime.tasks.user_pipeline import make_stages, split_module
+from diamond.runtime.tasks.user_code.pipeline_checks import (
+    check_stages,
+    describe_parts,
+    find_unsupported_variable,
+)
+from diamond.runtime.tasks.user_code.user_pipeline import make_stages, split_module
 
 
 @pause_collector()

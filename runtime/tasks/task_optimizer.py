@@ -29,7 +29,7 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.parallelism import Rows
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.roles import (
     find_rate_schedule,
     has_population,
     iter_strategies,

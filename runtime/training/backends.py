@@ -18,7 +18,7 @@ from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.load import load_stored
-from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
 from diamond.runtime.checkpoints.identity import Meta, is_resharded
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.failures import SetupError
@@ -32,9 +32,12 @@ from diamond.runtime.training.distillation import (
     make_reference_student,
 )
 from diamond.runtime.training.engine import Backend, Engine, Evaluation
+from diamond.runtime.training.evaluation.site_metrics import (
+    evaluate_by_site,
+    open_private_sites,
+)
 from diamond.runtime.training.lineage import Numbers
 from diamond.runtime.training.session import Session
-from diamond.runtime.training.site_metrics import evaluate_by_site, open_private_sites
 
 
 class MeshEngine(Backend):

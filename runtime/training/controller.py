@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
-from diamond.runtime.training.evaluations import (
+from diamond.runtime.training.evaluation.evaluations import (
     LoggedMetrics,
     Plateau,
     find_best_step,

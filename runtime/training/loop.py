@@ -28,6 +28,7 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine, Evaluation, MisfitError, iter_steps
+from diamond.runtime.training.evaluation.site_metrics import find_worst_site
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
     CONVERGED,
@@ -37,12 +38,11 @@ from diamond.runtime.training.metrics import (
     format_metrics,
 )
 from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.restorer import Restorer
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run_store import RunStore
+from diamond.runtime.training.saving.restorer import Restorer
+from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
-from diamond.runtime.training.site_metrics import find_worst_site
 from diamond.runtime.training.skipped_batches import (
     DivergedError,
     EndedEarlyError,

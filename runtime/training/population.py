@@ -18,10 +18,10 @@ from diamond.compiler.step.varied_state import read_numbers
 from diamond.dsl.vocabulary import Population, Range, Scheme
 from diamond.dsl.vocabulary.evaluation import Best, is_lower_better
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.arrays import gather_to_host

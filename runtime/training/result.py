@@ -17,7 +17,7 @@ from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.models.mixture import lift_capacity
-from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.training.saving.saved_weights import read_weights
 
 
 @dataclass(frozen=True)

@@ -17,9 +17,9 @@ from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.certify import Certificate, CertificateError
-from diamond.compiler.program.estimates import add_activation_memory
-from diamond.compiler.program.explain import explain
+from diamond.compiler.program.certificate.certify import Certificate, CertificateError
+from diamond.compiler.program.estimation.estimates import add_activation_memory
+from diamond.compiler.program.explanation.explain import explain
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
     split_devices,
@@ -27,8 +27,8 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.entries import Regime
-from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.base.entries import Regime
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime import devices, targets
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn

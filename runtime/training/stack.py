@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary.roles import find_adaptive_period, has_population
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period, has_population
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.targets import describe_mismatch
 from diamond.runtime.training.backends import MeshEngine, NumpyEngine

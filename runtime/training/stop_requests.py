@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from diamond.runtime.failures import RunError
 from diamond.runtime.processes.stop_consensus import StopConsensus
-from diamond.runtime.training.evaluations import LoggedMetrics
+from diamond.runtime.training.evaluation.evaluations import LoggedMetrics
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.skipped_batches import SkippedBatches

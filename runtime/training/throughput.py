@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 import jax
 
-from diamond.compiler.program.model_flops import count_model_flops
+from diamond.compiler.program.estimation.model_flops import count_model_flops
 from diamond.dsl.vocabulary import Population
 from diamond.dsl.vocabulary.hardware import find_peak_flops
 from diamond.dsl.vocabulary.losses import has_numeric_targets
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.console.progress import ExampleWork
 from diamond.runtime.tasks.targets import are_tokens
 from diamond.runtime.tasks.tracing import trace_model_state

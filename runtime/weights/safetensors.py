@@ -18,7 +18,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.hugging_face import INDEX_FILE, SINGLE_FILE
+from diamond.dsl.vocabulary.hub.hugging_face import INDEX_FILE, SINGLE_FILE
 from diamond.runtime.failures import DataError, as_data_error, format_reason
 from diamond.runtime.storage.files import open_atomic, remove_partials
 from diamond.runtime.storage.untrusted_json import check_type, parse_json

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from diamond.compiler.program.certify import CertificateError
+from diamond.compiler.program.certificate.certify import CertificateError
 
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 

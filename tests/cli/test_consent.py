@@ -15,25 +15,25 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.cli import join as join_command
+from diamond.runtime.actors import messages
+from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
-from diamond.runtime.federation import join
-from diamond.runtime.federation.audit import AuditLog, summarize_audit
-from diamond.runtime.federation.consent import describe_news, list_names
-from diamond.runtime.federation.farewell import read_tokenizer
-from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import DeclinedError
 from diamond.runtime.federation.record import SiteFile, read_site_file
+from diamond.runtime.federation.site import join
+from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
+from diamond.runtime.federation.site.consent import describe_news, list_names
+from diamond.runtime.federation.site.farewell import read_tokenizer
+from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.islands import messages
-from diamond.runtime.islands.messages import Message, encode_message
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.event_log import EventLog
 from diamond.runtime.storage.sites import label_sites, write_presence
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.hubs import serving
 from tests.helpers.studies import (
     PATIENCE,

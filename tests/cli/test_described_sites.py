@@ -11,7 +11,7 @@ import pytest
 
 from diamond.dsl.check.site_data import read_site_data
 from diamond.dsl.syntax.source_file import read_source
-from diamond.runtime.federation import join
+from diamond.runtime.federation.site import join
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import read_coefficients, train
 from tests.helpers.studies import PATIENCE, Consortium

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from diamond.runtime.cli import invite
+from diamond.runtime.cli.commands import invite
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
 from diamond.runtime.system.extras import format_extra_command

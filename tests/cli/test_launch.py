@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.commands.launch import SCHEDULERS
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.cli.launch import SCHEDULERS
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import format_extra_command
 

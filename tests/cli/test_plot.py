@@ -8,7 +8,7 @@ import pytest
 import diamond
 from diamond.runtime.monitoring.curves import Point, read_curve
 from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 
 
 @pytest.fixture

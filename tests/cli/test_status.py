@@ -10,7 +10,7 @@ import pytest
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.storage.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
 RECORDS = [

@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary import Choice
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.sweeps import search, slices
 from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.training.saving.saved_weights import read_weights
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }

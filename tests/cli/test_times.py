@@ -2,7 +2,7 @@
 
 import pytest
 
-from diamond.runtime.cli.sweep import sweep
+from diamond.runtime.cli.commands.sweep import sweep
 from diamond.runtime.planning.goals import Goal
 
 

@@ -64,9 +64,9 @@ def test_new_algorithms_train_beside_other_choices(tree: Path, part: str) -> Non
 @pytest.mark.parametrize(
     ("path", "term"),
     [
-        ("compiler/exchange/tables.py", "PowerOfTwo"),
-        ("runtime/reference/compression/tables.py", "PowerOfTwo"),
-        ("runtime/reference/consistency/tables.py", "Papa"),
+        ("compiler/exchange/registry.py", "PowerOfTwo"),
+        ("runtime/reference/compression/registry.py", "PowerOfTwo"),
+        ("runtime/reference/consistency/registry.py", "Papa"),
     ],
 )
 def test_a_step_left_out_is_named(tree: Path, path: str, term: str) -> None:

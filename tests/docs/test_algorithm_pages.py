@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 from docs.generate.algorithms import INDEX, Page, pages
 
 FOLDER = Path(__file__).parents[2] / "docs" / "algorithms"

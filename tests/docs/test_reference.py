@@ -10,8 +10,8 @@ import pytest
 import diamond
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS
 from diamond.runtime.storage import run_layout
 from docs.generate.api import format_api
 from docs.generate.commands import VARIABLES, format_commands

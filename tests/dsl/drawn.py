@@ -28,7 +28,7 @@ from diamond.dsl.vocabulary import (
     Train,
     Transformer,
 )
-from diamond.dsl.vocabulary.arguments import Field, list_fields
+from diamond.dsl.vocabulary.base.arguments import Field, list_fields
 
 KEYWORDS = ("over", "for", "then", "scheme", "steps", "true", "auto", "mesh")
 NAMES = st.one_of(

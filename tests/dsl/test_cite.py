@@ -32,7 +32,7 @@ from diamond.dsl.vocabulary import (
     TopK,
     Zero,
 )
-from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.base.arguments import list_fields
 
 REFERENCES = read_references()
 

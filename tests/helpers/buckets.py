@@ -9,7 +9,7 @@ import pytest
 
 from diamond.runtime.buckets.homes import find_home, open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 
 URL = "s3://lab/run"
 

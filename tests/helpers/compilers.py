@@ -26,8 +26,8 @@ import diamond
 from diamond.compiler.compat import compile_traced
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.messages import StrategyTraffic
-from diamond.compiler.program import certify as certificates
 from diamond.compiler.program.build import build_program
+from diamond.compiler.program.certificate import certify as certificates
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from diamond.runtime.failures import is_out_of_memory

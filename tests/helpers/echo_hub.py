@@ -10,9 +10,9 @@ from pathlib import Path
 
 import numpy as np
 
+from diamond.runtime.actors.messages import Message
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.federation.network.site import Connection, enroll
-from diamond.runtime.islands.messages import Message
 from tests.helpers.hubs import allow, serving
 
 TIMEOUT = DEFAULT_HEARTBEAT_SECONDS

@@ -5,8 +5,8 @@ import subprocess
 import sys
 import time
 
-from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.processes import (
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.transports.processes import (
     SOCKET_ENV,
     connect_to_coordinator,
 )

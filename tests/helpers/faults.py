@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from diamond.runtime.islands.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.member import RoundMember
 
 
 def write_digits(reduce, seed=0, partition="even"):

@@ -5,8 +5,15 @@ import json
 import numpy as np
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from diamond.runtime.graphs.graph import Graph, GraphModel, Input, Node, Ref, TensorSpec
-from diamond.runtime.graphs.graph_file import format_model
+from diamond.runtime.hub.graphs.graph import (
+    Graph,
+    GraphModel,
+    Input,
+    Node,
+    Ref,
+    TensorSpec,
+)
+from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.weights.safetensors import write_tensors
 
 WORDS = ["[UNK]", "good", "bad", "very", "film", "a", "not", "day"]

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.members import count_witnesses
+from diamond.dsl.vocabulary.queries.members import count_witnesses
+from diamond.runtime.actors.check import check_scheme
+from diamond.runtime.actors.event_loop import run_event_loop
+from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.replay import replay_compiled, replay_reference
+from diamond.runtime.actors.roles import compile_member, make_coordinator
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.islands.check import check_scheme
-from diamond.runtime.islands.event_loop import run_event_loop
-from diamond.runtime.islands.job import Job
-from diamond.runtime.islands.replay import replay_compiled, replay_reference
-from diamond.runtime.islands.roles import compile_member, make_coordinator
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.threads import MortalThreads
 

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 from flax import nnx
 
-from diamond.compiler.program.certify import Certificate
+from diamond.compiler.program.certificate.certify import Certificate
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
     Axis,

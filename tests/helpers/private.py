@@ -6,7 +6,7 @@ from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.sampling import PrivateBatches
-from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 
 MLP = "mlp { width = 8; layers = 1 }"
 PRIVATE = "privacy = private(epsilon = 3, clip = 0.5)"

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.sums.contract import Columns, StudyRows
-from diamond.runtime.sums.regression import regression
+from diamond.runtime.sums.regressions.regression import regression
 from tests.helpers.sums import Fit
 
 

@@ -10,12 +10,13 @@ import numpy as np
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.cli.join import _load_served_scheme
+from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.console.progress import NoProgress, Progress
-from diamond.runtime.federation import join, model_store
+from diamond.runtime.federation import model_store
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.reception import Reception
-from diamond.runtime.federation.serve import ServeOptions, serve_sites
+from diamond.runtime.federation.site import join
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 

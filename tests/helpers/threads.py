@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple, Self
 
-from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Delivery, Link, LossReason
-from diamond.runtime.islands.transports.threads import MemberThread
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.transports.interface import Delivery, Link, LossReason
+from diamond.runtime.actors.transports.threads import MemberThread
 
 DEFAULT_DELAY_SECONDS = 0.1  # mean simulated time per message
 DEADLOCK_SECONDS = 3600.0  # simulated idle time after which the run counts as stuck

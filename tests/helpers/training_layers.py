@@ -9,7 +9,7 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.compiler.program.certify import Certificate
+from diamond.compiler.program.certificate.certify import Certificate
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Axis, Call, Parallel, Replicas, Scheme, Train

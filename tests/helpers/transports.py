@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.islands.messages import Message
+from diamond.runtime.actors.messages import Message
 
 ECHO = ["-P", str(Path(__file__).with_name("echo_member.py"))]
 TIMEOUT = 300  # seconds after which a test counts as hung
@@ -123,7 +123,7 @@ class RayCluster:
 
     def make_transport(self, heartbeat=TIMEOUT, devices_per_member=1, **options):
         """Returns a transport of echoing members."""
-        from diamond.runtime.islands.transports.ray_actors import RayTransport
+        from diamond.runtime.actors.transports.ray_actors import RayTransport
 
         usual = {"address": self.address, "resources": {}, "shared": [], "note": print}
         return RayTransport(ECHO, devices_per_member, heartbeat, **usual | options)

@@ -115,7 +115,7 @@ def record_private(keep):
 def record_private_blocks(keep):
     """Lowers two sizes, so that a tiny file is read in blocks as a large one is."""
     with (
-        mock.patch("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0),
+        mock.patch("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0),
         mock.patch("diamond.runtime.data.blocks.BLOCK_BYTES", 16),
     ):
         return record_private(keep)

@@ -11,11 +11,11 @@ import click
 
 import diamond
 from diamond.dsl.diagnostics.codes import read_sections
-from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, find_block_form
+from diamond.dsl.vocabulary.base import units
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.queries.block_forms import BLOCK_NAMES, find_block_form
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime import failures
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.data import Dataset

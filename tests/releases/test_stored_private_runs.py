@@ -22,7 +22,9 @@ def copy_private(copy_release, monkeypatch):
     def copy(feature):
         if feature == "private_blocks":
             # The recording also read its tiny files in blocks, as large ones are read.
-            monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
+            monkeypatch.setattr(
+                "diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0
+            )
             monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 16)
         return copy_release(f"d1d4dddc/{feature}")
 

@@ -15,8 +15,8 @@ from diamond.runtime.failures import Failure
 from diamond.runtime.processes import ALONE
 from diamond.runtime.training import loop
 from diamond.runtime.training.engine import Engine, Evaluation
-from diamond.runtime.training.run_directory import open_run
-from diamond.runtime.training.run_store import RunStore
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 
 

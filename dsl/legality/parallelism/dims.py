@@ -24,7 +24,6 @@ from diamond.dsl.legality.finding import (
     warn_no_effect,
 )
 from diamond.dsl.vocabulary import Term, parallelism
-from diamond.dsl.vocabulary.groups import find_adapted_layer
 from diamond.dsl.vocabulary.parallelism import (
     ANNOTATED_EXPERT,
     SHARDED_DIMS,
@@ -32,9 +31,10 @@ from diamond.dsl.vocabulary.parallelism import (
     Expert,
     Tensor,
 )
-from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.groups import find_adapted_layer
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 DimNames = tuple[str, ...]
 

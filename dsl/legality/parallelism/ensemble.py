@@ -12,9 +12,9 @@ from diamond.dsl.legality.finding import Finding, PathLabel, SchemePath
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble, Population
-from diamond.dsl.vocabulary.roles import has_ensemble, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import has_ensemble, iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Distill
 
 # D053 (a schedule outlasts the run) is the only warning that is repeated for the

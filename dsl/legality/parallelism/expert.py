@@ -9,9 +9,9 @@ import math
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, label_size, suggest_multiple
-from diamond.dsl.vocabulary.constraints import format_number
+from diamond.dsl.vocabulary.base.constraints import format_number
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

@@ -12,14 +12,14 @@ from diamond.dsl.legality.models import DIGITS_SIDE
 from diamond.dsl.vocabulary.data import Digits, Table
 from diamond.dsl.vocabulary.models import Mlp
 from diamond.dsl.vocabulary.parallelism import Expert, Features, Pipeline, Sequence
-from diamond.dsl.vocabulary.roles import (
+from diamond.dsl.vocabulary.queries.roles import (
     PARTY,
     find_party_axis,
     iter_active_strategies,
     iter_strategies,
 )
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 # Strategies for token models, whose inputs have no columns to split.
 TOKEN_STRATEGIES = (Expert, Pipeline, Sequence)

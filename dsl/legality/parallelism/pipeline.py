@@ -19,7 +19,7 @@ from diamond.dsl.legality.finding import (
 from diamond.dsl.legality.training import get_batch_size, list_batch_axes
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline, Sequence
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 
 

@@ -25,9 +25,9 @@ from diamond.dsl.vocabulary.parallelism import (
     Sequence,
     Tensor,
 )
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 EXPECTED_CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
 

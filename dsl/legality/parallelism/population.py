@@ -6,7 +6,7 @@ from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH, can_vary_in_state
 from diamond.dsl.vocabulary.parallelism import Population
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.vary import Domain, Range

@@ -17,11 +17,14 @@ from diamond.dsl.vocabulary.models import Clicks
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.parallelism import Rows, SeparateModels, Tensor, Zero
 from diamond.dsl.vocabulary.phases import list_phases
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.traits import (
+    GRADIENT_ONLY_CODECS,
+    exchanges_gradients,
+)
 from diamond.dsl.vocabulary.redundancy import Coded
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import GRADIENT_ONLY_CODECS, exchanges_gradients
 
 # The optimizers that can skip rows, each unless it has the argument.
 _SPARSE = {"sgd": "momentum", "adagrad": "", "adam": "", "muon": "adam_weight_decay"}

@@ -18,9 +18,9 @@ from diamond.dsl.legality.finding import (
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_token_data(scheme: Scheme) -> Iterator[Finding]:

@@ -33,10 +33,10 @@ from diamond.dsl.vocabulary.parallelism import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.traits import VERSIONED_RULES
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import VERSIONED_RULES
 
 
 def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:

@@ -16,11 +16,12 @@ from diamond.dsl.diagnostics.wording import (
     join_words,
     shorten,
 )
-from diamond.dsl.vocabulary.check_value import (
+from diamond.dsl.vocabulary.base.check_value import (
     check_value,
     deprecate_value,
     describe_expected,
 )
+from diamond.dsl.vocabulary.base.type_hints import matches_hint
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
     SCHEDULES,
@@ -29,7 +30,6 @@ from diamond.dsl.vocabulary.optax.signatures import (
     find_signature,
 )
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.type_hints import matches_hint
 
 EXPECTED_OPTIMIZER = "an optax optimizer, such as `adamw(lr = 3e-4)`"
 EXPECTED_SCHEDULE = (

@@ -5,7 +5,7 @@ the checker reject a value such as `b1 = 1.5` before training starts. optax name
 arguments consistently, so `RANGES` is keyed by argument name alone.
 """
 
-from diamond.dsl.vocabulary.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 
 UNBOUNDED = ArgumentSpec()
 NON_NEGATIVE = ArgumentSpec(minimum=0.0)

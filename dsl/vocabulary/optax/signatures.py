@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Field
-from diamond.dsl.vocabulary.constraints import ArgumentSpec
+from diamond.dsl.vocabulary.base.arguments import Field
+from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.optax.ranges import RANGE_OVERRIDES, RANGES, UNBOUNDED
 
 ParameterKind = Literal["number", "integer", "boolean", "string", "schedule"]

@@ -11,7 +11,10 @@ from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.consistency import ByRate
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import list_phases
-from diamond.dsl.vocabulary.roles import find_adaptive_period, find_rate_schedule
+from diamond.dsl.vocabulary.queries.roles import (
+    find_adaptive_period,
+    find_rate_schedule,
+)
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.vary import Domain, Range

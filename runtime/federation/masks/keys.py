@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from diamond.compiler.exchange.payloads.limbs import LIMB_MASK, carry
-from diamond.runtime.federation.guard import require
+from diamond.runtime.actors.messages import Array
 from diamond.runtime.federation.masks.numbers import split_limbs
 from diamond.runtime.federation.masks.tags import (
     TAG_LIMBS,
@@ -32,7 +32,7 @@ from diamond.runtime.federation.masks.tags import (
 )
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.protocol import PolicyError
-from diamond.runtime.islands.messages import Array
+from diamond.runtime.federation.site.guard import require
 
 Offer = list[str]
 SEAL_WORDS = 8  # of 32 bits, for each site

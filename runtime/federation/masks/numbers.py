@@ -6,8 +6,8 @@ from fractions import Fraction
 import numpy as np
 
 from diamond.compiler.exchange.payloads.limbs import LIMB_BITS, LIMB_MASK, carry
+from diamond.runtime.actors.messages import Array
 from diamond.runtime.failures import RunError
-from diamond.runtime.islands.messages import Array
 
 # Room for the square of any fp32 value, in units that keep that of a mean exact.
 NUM_LIMBS, UNIT, LIMIT = 24, Fraction(1, 2**256), 2**310

@@ -16,16 +16,15 @@ import numpy as np
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import AllReduce, Policy, Scheme, Table
-from diamond.dsl.vocabulary.members import find_outer_replicas
 from diamond.dsl.vocabulary.phases import list_phases
-from diamond.runtime.data.flow import FLOW
-from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.table import moments
-from diamond.runtime.data.table.scans import check_scan, compare_layouts, to_scan
-from diamond.runtime.data.table.wildcards import select_columns
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.dsl.vocabulary.queries.members import find_outer_replicas
+from diamond.runtime.actors.messages import NON_FINITE, READY, Array, Message
+from diamond.runtime.actors.rounds.protocol import CONTRIBUTE
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.guard import require
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, Masker, digest
 from diamond.runtime.federation.masks.numbers import (
     NUM_LIMBS,
@@ -38,12 +37,13 @@ from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.protocol import PolicyError, is_count
+from diamond.runtime.federation.site.guard import require
 from diamond.runtime.federation.study import Study
-from diamond.runtime.islands.messages import NON_FINITE, READY, Array, Message
-from diamond.runtime.islands.rounds.protocol import CONTRIBUTE
-from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.privacy.promise import keeps_evaluations
 from diamond.runtime.storage.masks import read_masks
+from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
+from diamond.runtime.tables.sites import moments
+from diamond.runtime.tables.wildcards import select_columns
 
 _SUM = ("all-reduce", False, ())  # as an op of a CONTRIBUTE message
 _INTEGERS = ("int32", "uint8", "uint16", "uint32")

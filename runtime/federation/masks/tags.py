@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from diamond.runtime.actors.messages import Array
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, join_limbs
-from diamond.runtime.islands.messages import Array
 
 # The widest number times its weight must not wrap around.
 TAG_LIMBS = NUM_LIMBS + 8

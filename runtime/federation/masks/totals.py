@@ -5,14 +5,14 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.data.table.scans import to_scan
-from diamond.runtime.federation.changes import RestartError
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.federation.coordinator.changes import RestartError
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, is_offer
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
 from diamond.runtime.federation.protocol import KEYS, MOMENTS, ROSTER, SCAN, SEALS
-from diamond.runtime.islands.messages import Array
+from diamond.runtime.tables.scans import to_scan
 
 QUESTIONS = ROSTER, SEALS, MOMENTS
 EXPECT_KEYS = Expected(KEYS, {"offer": is_offer})

@@ -6,17 +6,17 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.actors.messages import MEASURED, Array, Message
+from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.reception import Guest
+from diamond.runtime.federation.coordinator.transport import SiteTransport, _Member
 from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, decode_numbers
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
-from diamond.runtime.federation.reception import Guest
-from diamond.runtime.federation.transport import SiteTransport, _Member
-from diamond.runtime.islands.messages import MEASURED, Array, Message
-from diamond.runtime.islands.rounds.protocol import Instruction
-from diamond.runtime.training.site_metrics import Sums, average_sums
+from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 
 class MaskedExpectations(RoundExpectations):

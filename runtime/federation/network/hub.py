@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn, Self
 
+from diamond.runtime.actors.messages import Layouts, Message
 from diamond.runtime.failures import PortInUseError, SetupError
 from diamond.runtime.federation.network import limits, rpc
 from diamond.runtime.federation.network.addresses import (
@@ -21,7 +22,6 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError, clean_text
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.stream import ClosedError, Stream
-from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.system.background import repeat_in_background
 
 # Takes the connection, its site, and a message's header and layouts.

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
+from diamond.runtime.actors.messages import Layouts, Message
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
@@ -21,7 +22,6 @@ from diamond.runtime.federation.network.errors import RefusedError, clean_text
 from diamond.runtime.federation.network.invitation import Invitation, read_invitation
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.stream import ClosedError, Stream
-from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.storage import files
 
 ENROLMENT_SECONDS = 20.0

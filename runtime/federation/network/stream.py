@@ -19,14 +19,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from diamond.runtime.federation.network import limits, traffic
-from diamond.runtime.islands.messages import (
+from diamond.runtime.actors.messages import (
     Layouts,
     MalformedError,
     Message,
     decode_message,
     encode_message,
 )
+from diamond.runtime.federation.network import limits, traffic
 
 DATA, BEAT, BYE = b"D", b"H", b"B"
 BEAT_FIELDS = struct.Struct(">Qf")

@@ -1,5 +1,5 @@
 """NumPy references for the codecs that compress values sent between replicas."""
 
-from diamond.runtime.reference.compression.tables import all_reduce as all_reduce
-from diamond.runtime.reference.compression.tables import init as init
-from diamond.runtime.reference.compression.tables import push as push
+from diamond.runtime.reference.compression.registry import all_reduce as all_reduce
+from diamond.runtime.reference.compression.registry import init as init
+from diamond.runtime.reference.compression.registry import push as push

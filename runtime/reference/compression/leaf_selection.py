@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
-from diamond.dsl.vocabulary.traits import VECTOR_CODECS
+from diamond.dsl.vocabulary.queries.traits import VECTOR_CODECS
 from diamond.runtime.reference.vectors import Array, Leaves
 
 ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argument.

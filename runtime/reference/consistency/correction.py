@@ -25,7 +25,7 @@ References:
 """
 
 from diamond.dsl.vocabulary import Proximal, Scaffold
-from diamond.dsl.vocabulary.tables import check_implementations
+from diamond.dsl.vocabulary.registry import check_implementations
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import optax
 
 from diamond.dsl.vocabulary import AllReduce, Average, Local, NoCompression, Scaffold
-from diamond.dsl.vocabulary.traits import count_queued_rounds
+from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 from diamond.runtime.reference import exchange, jax_ops
 from diamond.runtime.reference.consistency.outer import apply_outer_step
 from diamond.runtime.reference.state import ReferenceState

@@ -24,8 +24,8 @@ import numpy as np
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import count_witnesses, resize_members
-from diamond.dsl.vocabulary.traits import VERSIONED_RULES
+from diamond.dsl.vocabulary.queries.members import count_witnesses, resize_members
+from diamond.dsl.vocabulary.queries.traits import VERSIONED_RULES
 from diamond.runtime.reference.batches import Batch, add_example_indices
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.dgc import DgcState

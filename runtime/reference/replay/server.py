@@ -23,8 +23,8 @@ from diamond.dsl.vocabulary import (
     Replicas,
     Scheme,
     StaleSynchronous,
-    members,
 )
+from diamond.dsl.vocabulary.queries import members
 from diamond.runtime.reference import compression, jax_ops
 from diamond.runtime.reference.batches import Batch, add_example_indices
 from diamond.runtime.reference.context import ExchangeContext

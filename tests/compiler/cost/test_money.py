@@ -10,7 +10,10 @@ from pytest import approx
 from diamond.compiler.cost.goodput import estimate_goodput
 from diamond.compiler.cost.money import estimate_runs
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.program.explain_runs import describe_runs, serialize_runs
+from diamond.compiler.program.explanation.explain_runs import (
+    describe_runs,
+    serialize_runs,
+)
 from diamond.dsl import vocabulary as words
 from diamond.dsl.vocabulary import Axis, Hosts, Price, Replicas, Scheme, Train
 from tests.compiler.cost.plans import CPU, GPU, HOST, plan_of

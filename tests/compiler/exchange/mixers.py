@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.contract import ExchangeContext, Mixer
-from diamond.compiler.exchange.tables import make_mixer
+from diamond.compiler.exchange.registry import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder, Wire, mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.plan.plan import list_step_variants

@@ -11,7 +11,7 @@ import numpy as np
 from diamond.compiler.random_bits import Stream
 from diamond.dsl.vocabulary import NoCompression, Sign
 from diamond.runtime.reference.compression.blockwise import BlockContext
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS
+from diamond.runtime.reference.compression.registry import BLOCK_CODECS
 from tests.compiler.exchange.members import AXIS
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.estimates import add_flops
+from diamond.compiler.program.estimation.estimates import add_flops
 from diamond.compiler.program.program import ShardedBatch
 from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.finding import LegalityError

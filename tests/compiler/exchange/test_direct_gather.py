@@ -9,7 +9,7 @@ from diamond.compiler.compat import make_mesh
 from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.plan import list_step_variants
-from diamond.compiler.program.hlo import read_collectives
+from diamond.compiler.program.certificate.hlo import read_collectives
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 

@@ -10,7 +10,7 @@ import pytest
 
 from diamond.compiler.exchange.centralization.gossip import gossip
 from diamond.compiler.exchange.compression.none import none
-from diamond.compiler.exchange.tables import make_codec
+from diamond.compiler.exchange.registry import make_codec
 from diamond.compiler.exchange.topologies import (
     build_mixing_matrix,
     compute_spectral_gap,

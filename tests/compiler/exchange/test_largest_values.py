@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.exchange.contract import ExchangeContext
-from diamond.compiler.exchange.tables import make_compressor
+from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import (

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.compiler.exchange.centralization.masked import EXACT, sum_as_integers
 from diamond.compiler.exchange.contract import ExchangeContext
-from diamond.compiler.exchange.tables import make_mixer
+from diamond.compiler.exchange.registry import make_mixer
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.legality.finding import LegalityError

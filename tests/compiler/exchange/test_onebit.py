@@ -13,7 +13,7 @@ from diamond.compiler.exchange.compression.onebit import (
     onebit,
 )
 from diamond.compiler.exchange.contract import AdamBetas, ExchangeContext
-from diamond.compiler.exchange.tables import make_compressor
+from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import OneBit

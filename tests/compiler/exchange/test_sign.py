@@ -11,7 +11,7 @@ from hypothesis.extra import numpy as arrays
 from diamond.compiler.exchange.compression.sign import sign
 from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
-from diamond.compiler.exchange.tables import make_compressor
+from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import Sign

@@ -11,7 +11,7 @@ from diamond.compiler.exchange.centralization.allreduce import allreduce
 from diamond.compiler.exchange.compression.topk import topk
 from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.payloads import tiles
-from diamond.compiler.exchange.tables import make_compressor
+from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import TileTopK

@@ -6,7 +6,7 @@ import pytest
 from diamond.compiler.exchange.compression.dgc import DgcState, dgc
 from diamond.compiler.exchange.compression.topk import topk
 from diamond.compiler.exchange.contract import ExchangeContext
-from diamond.compiler.exchange.tables import make_compressor
+from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import Dgc

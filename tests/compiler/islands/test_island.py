@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.exchange import tables
+from diamond.compiler.exchange import registry as tables
 from diamond.compiler.islands.collectives import evaluate_collective
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.wire_format import WireFormat
@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Synchronous,
 )
-from diamond.dsl.vocabulary.members import STALE_RULES
+from diamond.dsl.vocabulary.queries.members import STALE_RULES
 from tests.compiler.programs import program_of, scheme_over
 from tests.helpers.products import CENTRALIZATIONS, CODECS, RULES
 from tests.helpers.schemes import examples_of, task_of, tiny_batch

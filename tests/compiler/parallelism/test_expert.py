@@ -18,7 +18,7 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import MeshAxis, StrategyTraffic, TensorSpec
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.estimates import add_flops
+from diamond.compiler.program.estimation.estimates import add_flops
 from diamond.dsl.vocabulary import (
     Axis,
     Expert,

@@ -14,7 +14,7 @@ from jax.sharding import Mesh, PartitionSpec
 from diamond.compiler.compat import get_manual_device_kind, make_splash_kernel
 from diamond.compiler.parallelism.layers import fused_attention as fused
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
-from diamond.compiler.program.liveness import estimate_peak_bytes
+from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.models.attention import causal_attention
 from tests.helpers.lengths import blocks_of, iter_equations
 

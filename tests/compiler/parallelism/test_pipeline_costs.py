@@ -12,7 +12,7 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan, select_busiest_traffic
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.explain import explain
+from diamond.compiler.program.explanation.explain import explain
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline, Tensor, Transformer, Zero

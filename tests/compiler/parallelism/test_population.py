@@ -14,7 +14,7 @@ from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.certify import CertificateError
+from diamond.compiler.program.certificate.certify import CertificateError
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.vocabulary import (
     Call,

@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.data.text import TextDataset
+from diamond.runtime.data.readers.text import TextDataset
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.lengths import blocks_of
 from tests.helpers.shards import cut_scheme

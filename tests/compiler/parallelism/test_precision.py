@@ -16,7 +16,7 @@ from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
 from diamond.compiler.plan.text import format_plan
-from diamond.compiler.program.estimates import add_flops
+from diamond.compiler.program.estimation.estimates import add_flops
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
     Call,

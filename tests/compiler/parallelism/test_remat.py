@@ -18,8 +18,8 @@ from diamond.compiler.parallelism.layers.remat import (
     make_checkpoint_policy,
 )
 from diamond.compiler.plan import ON_HOST
-from diamond.compiler.program.estimates import add_activation_memory
-from diamond.compiler.program.liveness import (
+from diamond.compiler.program.estimation.estimates import add_activation_memory
+from diamond.compiler.program.estimation.liveness import (
     count_device_bytes,
     count_host_bytes,
     estimate_peak_bytes,

@@ -16,7 +16,7 @@ from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program import row_executables
-from diamond.compiler.program.explain import count_dense_bytes
+from diamond.compiler.program.explanation.explain import count_dense_bytes
 from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.plans import parse_plan
 

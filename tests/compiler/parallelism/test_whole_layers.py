@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.explain import explain
+from diamond.compiler.program.explanation.explain import explain
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (

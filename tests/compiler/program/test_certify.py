@@ -8,7 +8,7 @@ import pytest
 
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.plan import list_step_variants
-from diamond.compiler.program.certify import CertificateError, certify
+from diamond.compiler.program.certificate.certify import CertificateError, certify
 from diamond.dsl.vocabulary import (
     Gossip,
     Int8,

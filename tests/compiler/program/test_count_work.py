@@ -9,8 +9,8 @@ import pytest
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.text import format_plan
-from diamond.compiler.program.count_work import count_work
-from diamond.compiler.program.estimates import add_work
+from diamond.compiler.program.estimation.count_work import count_work
+from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from tests.helpers.plans import parse_plan

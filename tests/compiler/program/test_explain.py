@@ -6,7 +6,7 @@ import pytest
 
 from diamond.compiler.exchange.compression.onebit import onebit
 from diamond.compiler.exchange.contract import AdamBetas
-from diamond.compiler.program.explain import explain
+from diamond.compiler.program.explanation.explain import explain
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Delays,

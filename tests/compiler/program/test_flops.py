@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import pytest
 
 from diamond.compiler.plan import MeshAxis, Plan
-from diamond.compiler.program.estimates import add_flops
-from diamond.compiler.program.explain import explain
+from diamond.compiler.program.estimation.estimates import add_flops
+from diamond.compiler.program.explanation.explain import explain
 from diamond.dsl.vocabulary import Sequence
 from tests.helpers.shards import cut_program, cut_scheme
 

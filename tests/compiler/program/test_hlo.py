@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.compiler.plan import Message
-from diamond.compiler.program.hlo import read_collectives
+from diamond.compiler.program.certificate.hlo import read_collectives
 
 AXES = {"site": 2, "chip": 4}
 META = 'metadata={op_name="jit(step)/shard_map/diamond:chip.gradients/psum"}'

@@ -9,11 +9,11 @@ from statistics import mean
 import pytest
 from click.testing import CliRunner
 
-from diamond.compiler.program.interruptions import estimate_interruptions
+from diamond.compiler.program.explanation.interruptions import estimate_interruptions
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Hosts
-from diamond.runtime.cli.explain import explain
+from diamond.runtime.cli.commands.explain import explain
 
 TEXT = """
 train { steps = 10000; checkpoint = 100 }

@@ -11,7 +11,7 @@ import pytest
 
 from diamond.compiler.compat import get_compiler_options
 from diamond.compiler.plan.plan import list_step_variants
-from diamond.compiler.program.hlo import read_collectives
+from diamond.compiler.program.certificate.hlo import read_collectives
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.split_step import SplitStep
 from diamond.dsl.vocabulary import (

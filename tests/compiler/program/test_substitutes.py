@@ -6,7 +6,11 @@ import pytest
 
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.messages import StrategyTraffic
-from diamond.compiler.program.certify import Certificate, CertificateError, certify
+from diamond.compiler.program.certificate.certify import (
+    Certificate,
+    CertificateError,
+    certify,
+)
 
 GROUPS = "replica_groups={{0,1,2,3}}"
 

@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from scipy import stats
 
 from diamond.compiler.compat import iter_equations
-from diamond.compiler.step import secret_noise
-from diamond.compiler.step.example_gradients import sum_clipped_gradients
+from diamond.compiler.step.privacy import secret_noise
+from diamond.compiler.step.privacy.example_gradients import sum_clipped_gradients
 
 RNG = np.random.default_rng(0)
 WEIGHTS = [RNG.normal(size=shape).astype(np.float32) for shape in ((24, 20), (20,))]

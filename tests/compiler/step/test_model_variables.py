@@ -34,8 +34,8 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.runtime.checkpoints.store import CheckpointStore
-from diamond.runtime.tasks.pipeline_checks import find_unsupported_variable
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.user_code.pipeline_checks import find_unsupported_variable
 from diamond.runtime.training.distillation import make_distillation_task
 from tests.helpers.training_layers import (
     EXAMPLES,

@@ -19,7 +19,7 @@ from diamond.compiler.compat import make_mesh
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.plan.text import format_plan
-from diamond.compiler.program.certify import CertificateError, certify
+from diamond.compiler.program.certificate.certify import CertificateError, certify
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.xla_partition import XlaPartition
 from diamond.dsl.diagnostics.diagnostic import SchemeError

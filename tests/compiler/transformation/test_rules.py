@@ -8,7 +8,7 @@ import pytest
 
 from diamond import exchange
 from diamond.compiler.exchange.contract import ExchangeContext
-from diamond.compiler.exchange.tables import make_rule
+from diamond.compiler.exchange.registry import make_rule
 from diamond.dsl.vocabulary import (
     AllReduce,
     Asynchronous,

@@ -15,9 +15,9 @@ from diamond.dsl.diagnostics.wording import (
 )
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from diamond.dsl.legality import check_legality
 from diamond.dsl.load import load_text
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary.optax.varied import can_vary_in_state
-from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 
 RATE = "adaptive = by_rate(longer = [4, 8])"
 LOSS = "adaptive = by_loss(longer = [4, 8])"

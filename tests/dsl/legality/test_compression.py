@@ -5,7 +5,7 @@ import re
 import pytest
 
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.legality.compression import check_zero_codec_coverage
+from diamond.dsl.legality.exchanges.compression import check_zero_codec_coverage
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
@@ -23,7 +23,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Zero,
 )
-from diamond.dsl.vocabulary.tables import COMPRESSION
+from diamond.dsl.vocabulary.registry import COMPRESSION
 
 CODES_BLOCKS = (Cast(), Int8(), Int4(), Qsgd(), Sign())
 OTHERS = [

@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Synchronous,
 )
-from diamond.dsl.vocabulary.tables import find_term
+from diamond.dsl.vocabulary.registry import find_term
 from tests.dsl.legality.clauses import axes, errors, form, then, when, who
 
 # Terms that come later are judged by the facts of their rows.

@@ -17,7 +17,7 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
 )
 from diamond.dsl.load import load_source
 from diamond.dsl.vocabulary import Pipeline, Scheme
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from tests.dsl.diagnosing import diagnose
 
 BROKEN = Path(__file__).parents[2] / "broken"

@@ -7,7 +7,7 @@ import pytest
 
 from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 
 LOCAL, INT8 = "local(every = 100)", "compression = [int8]"
 

@@ -5,7 +5,7 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.regime import has_clusters
+from diamond.dsl.vocabulary.queries.regime import has_clusters
 
 
 def write(model, data):

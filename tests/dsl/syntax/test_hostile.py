@@ -11,8 +11,8 @@ from diamond.dsl.diagnostics.codes import read_sections
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS
 from tests.dsl.diagnosing import diagnose
 
 BROKEN = Path(__file__).parents[2] / "broken"

@@ -34,8 +34,8 @@ from diamond.dsl.vocabulary import (
     list_phases,
     term_name,
 )
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.base.check_value import describe_expected
 from diamond.dsl.vocabulary.metrics import F1
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from diamond.dsl.syntax.tree_builder import parse_number
-from diamond.dsl.vocabulary.constraints import Quantity
-from diamond.dsl.vocabulary.units import (
+from diamond.dsl.vocabulary.base.constraints import Quantity
+from diamond.dsl.vocabulary.base.units import (
     UNITS,
     check_unit,
     from_base_unit,

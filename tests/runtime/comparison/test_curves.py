@@ -13,7 +13,7 @@ import diamond
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import (
     Spacing,

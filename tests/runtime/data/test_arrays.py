@@ -12,9 +12,9 @@ import pytest
 
 from diamond.dsl.vocabulary.data import Arrays
 from diamond.runtime.data import DataError
-from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.readers.arrays import open_arrays
 
 X = np.arange(60, dtype=np.float64).reshape(20, 3)
 Y = np.arange(20, dtype=np.int64) % 4
@@ -59,7 +59,7 @@ def test_types_are_those_that_jax_uses(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("whole", [2**20, 0], ids=["whole", "in blocks"])
 def test_two_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: int) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", whole)
+    monkeypatch.setattr("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", whole)
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", X[:, :2])
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
@@ -84,7 +84,7 @@ def test_a_small_file_that_is_cut_short_is_in_memory(tmp_path: Path) -> None:
 def test_classes_of_a_large_file_are_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0)
     monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 32)
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", Y)
@@ -98,7 +98,7 @@ def test_classes_of_a_large_file_are_counted(
 def test_columns_of_a_large_file_are_rows_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0)
     np.save(tmp_path / "x.npy", np.asfortranarray(X))
     np.save(tmp_path / "y.npy", X)
     term = Arrays(file="x.npy", targets="y.npy", batch=5)

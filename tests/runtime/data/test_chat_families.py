@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from diamond.runtime.data.chat_files import Chat
-from diamond.runtime.data.chat_tokens import ChatEncoder
+from diamond.runtime.hub.chats.files import Chat
+from diamond.runtime.hub.chats.tokens import ChatEncoder
 from tests.helpers.chats import draw_text, make_byte_tokenizer, make_turns
 
 pytestmark = pytest.mark.slow

@@ -15,10 +15,10 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.data.chat_files import read_chats
-from diamond.runtime.data.chat_template import TEMPLATE, ChatTemplate
 from diamond.runtime.data.explain import describe_chats
 from diamond.runtime.failures import DataError
+from diamond.runtime.hub.chats.files import read_chats
+from diamond.runtime.hub.chats.template import TEMPLATE, ChatTemplate
 from tests.helpers.chats import (
     TURNS,
     draw_text,

@@ -16,7 +16,7 @@ import tokenizers
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.text import open_text
+from diamond.runtime.data.readers.text import open_text
 
 TEXT = "Un mot.\nLe café était déjà fermé.\n"
 UTF8 = TEXT.encode()
@@ -85,7 +85,7 @@ def test_what_is_no_text_is_refused(tmp_path, data, message):
 
 
 def test_a_character_may_span_two_chunks(tmp_path, monkeypatch):
-    monkeypatch.setattr("diamond.runtime.data.corpus.CHUNK_BYTES", 5)
+    monkeypatch.setattr("diamond.runtime.data.readers.corpus.CHUNK_BYTES", 5)
     assert len(open_corpus(tmp_path, {"a": UTF8 * 5}).train_text) == 5 * len(TEXT)
 
 

@@ -126,13 +126,13 @@ def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
     """Has all data count as small, or as large."""
     if request.param == "streamed":
         for name in (
-            "table.open.MAX_IN_MEMORY_BYTES",
-            "table.source.MAX_UNCACHED_BYTES",
-            "arrays.MAX_EAGER_BYTES",
-            "images.MAX_EAGER_BYTES",
-            "table.order.SHUFFLE_BYTES",  # so that step 1 reads only some blocks
+            "tables.open.MAX_IN_MEMORY_BYTES",
+            "tables.files.source.MAX_UNCACHED_BYTES",
+            "data.readers.arrays.MAX_EAGER_BYTES",
+            "data.readers.images.MAX_EAGER_BYTES",
+            "tables.rows.order.SHUFFLE_BYTES",  # Step 1 reads only some blocks.
         ):
-            monkeypatch.setattr(f"diamond.runtime.data.{name}", 0)
+            monkeypatch.setattr(f"diamond.runtime.{name}", 0)
         monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 240)
         monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_BYTES", 0)
 

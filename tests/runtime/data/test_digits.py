@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.data import Digits
-from diamond.runtime.data.digits import open_digits
+from diamond.runtime.data.readers.digits import open_digits
 
 
 def test_images_and_labels() -> None:

@@ -85,7 +85,7 @@ def test_crops_move_up_to_their_margin(root: Path) -> None:
 def test_images_are_decoded_once_and_go_on_where_they_were(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from diamond.runtime.data import images
+    from diamond.runtime.data.readers import images
 
     monkeypatch.setattr(images, "DECODE_BATCH_SIZE", 4)
     last = root / "photos" / "dog" / "19.png"

@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import Images, Imported, Scheme, Table, Text
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data import DataError
 from diamond.runtime.data.options import Framing, ReadOptions
-from diamond.runtime.data.pixels import decode_image
+from diamond.runtime.data.readers.pixels import decode_image
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from tests.helpers import imported

@@ -14,9 +14,9 @@ from diamond.runtime.assembly.data import (
 )
 from diamond.runtime.checkpoints.identity import migrate_digests
 from diamond.runtime.data import DataError
-from diamond.runtime.data.site_summaries import gather_site_metadata
-from diamond.runtime.data.table.scans import check_scan
+from diamond.runtime.data.sites.summaries import gather_site_metadata
 from diamond.runtime.policy import describe_statistics
+from diamond.runtime.tables.scans import check_scan
 
 SITES = """
 model mlp { width = 4; layers = 1 }
@@ -103,7 +103,7 @@ def test_a_policy_without_rows_keeps_single_rows_at_home(
     root, overrides, message, is_streamed, monkeypatch
 ):
     if is_streamed:
-        monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
+        monkeypatch.setattr("diamond.runtime.tables.open.MAX_IN_MEMORY_BYTES", 0)
     if "header=5" in overrides:
         write(
             root / "site1/Doe.csv",

@@ -2,10 +2,10 @@
 
 import pytest
 
-from diamond.dsl.vocabulary.hugging_face import read_config
-from diamond.runtime.data.chat_files import read_chats
-from diamond.runtime.data.chat_template import ChatTemplate
-from diamond.runtime.data.chat_tokens import ChatEncoder
+from diamond.dsl.vocabulary.hub.hugging_face import read_config
+from diamond.runtime.hub.chats.files import read_chats
+from diamond.runtime.hub.chats.template import ChatTemplate
+from diamond.runtime.hub.chats.tokens import ChatEncoder
 
 DEEP = b"[" * 10**6 + b"]" * 10**6
 

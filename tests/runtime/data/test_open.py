@@ -39,8 +39,8 @@ def test_the_model_says_how_long_a_window_is(tmp_path: Path) -> None:
 def test_a_missing_library_is_named(
     term: Table | Images, library: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    for module in ("table.sites", "images"):
-        monkeypatch.setitem(sys.modules, f"diamond.runtime.data.{module}", None)
+    for module in ("tables.sites.agreement", "data.readers.images"):
+        monkeypatch.setitem(sys.modules, f"diamond.runtime.{module}", None)
     with pytest.raises(
         DataError, match=f"needs {library}: .*{re.escape(format_extra_command('data'))}"
     ):

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
 from diamond.runtime.data import DataError
-from diamond.runtime.data.arrays import open_arrays
-from diamond.runtime.data.digits import open_digits
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.partition import partition_dataset, propose_fractions
+from diamond.runtime.data.readers.arrays import open_arrays
+from diamond.runtime.data.readers.digits import open_digits
+from diamond.runtime.data.sites.partition import partition_dataset, propose_fractions
 
 PINNED = [[0.07640379, 0.51173034, 0.41186587], [0.09886287, 0.49502983, 0.4061073]]
 PARTITIONS = (Even(), Labels(classes=2), Dirichlet(alpha=0.1), Dirichlet(alpha=10.0))

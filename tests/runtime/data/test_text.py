@@ -9,7 +9,7 @@ import pytest
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.text import (
+from diamond.runtime.data.readers.text import (
     CHUNK_TOKENS,
     DEFAULT_CORPUS_BYTES,
     MIN_CHUNKS,

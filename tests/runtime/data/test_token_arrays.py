@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.dsl.vocabulary.imported import Imported
+from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.runtime.data import DataError
-from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.readers.arrays import open_arrays
 
 X, NO = [9, 9, 1, 2, 3, 4], -100
 MASK = [0, 0, 1, 1, 1, 1]

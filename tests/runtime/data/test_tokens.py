@@ -49,7 +49,7 @@ def test_documents_are_encoded_and_separated(root: Path) -> None:
 
 
 def test_text_is_encoded_once(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diamond.runtime.data.tokens.PART_BYTES", 13)
+    monkeypatch.setattr("diamond.runtime.data.readers.tokens.PART_BYTES", 13)
     first = opened(root).train_text.tolist()
     parts = {part: part.stat().st_mtime_ns for part in root.glob(".diamond/*.npy")}
     assert len(parts) == 4
@@ -108,7 +108,7 @@ def test_a_tokenizer_that_truncates_and_pads_loses_nothing(root: Path) -> None:
 def test_no_character_is_cut_in_two(
     root: Path, monkeypatch: pytest.MonkeyPatch, size: str
 ) -> None:
-    monkeypatch.setattr(f"diamond.runtime.data.tokens.{size}", 8)
+    monkeypatch.setattr(f"diamond.runtime.data.readers.tokens.{size}", 8)
     model = tokenizers.models.BPE(
         {"<eos>": 0, "<unk>": 1, "語": 2}, [], unk_token="<unk>"
     )

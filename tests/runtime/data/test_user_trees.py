@@ -12,9 +12,9 @@ import pytest
 
 import diamond
 from diamond.compiler.step.batch_tree import make_template
-from diamond.runtime.data import user_rows
 from diamond.runtime.data.old_formats import FORMAT_1, FORMAT_1_MARKER
-from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.data.python import user_rows
+from diamond.runtime.data.python.user_datasets import flatten_dataset
 from diamond.runtime.failures import DataError
 
 X, Y = np.arange(24.0, dtype=np.float32).reshape(8, 3), np.arange(8, dtype=np.int32)

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.check.presets import PRESETS
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime.editor.cursor import complete, explain
 from diamond.runtime.editor.document import Document
 from diamond.runtime.editor.words import ANY_FAMILY, describe_field, list_terms

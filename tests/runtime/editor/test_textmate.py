@@ -11,7 +11,7 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.grammar import load_parser
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse_value
-from diamond.dsl.vocabulary.block_forms import BLOCKS, SITE_BLOCK
+from diamond.dsl.vocabulary.queries.block_forms import BLOCKS, SITE_BLOCK
 from diamond.runtime.editor.words import ANY_FAMILY, list_terms
 
 FOLDER = Path("editors/vscode")

@@ -10,11 +10,11 @@ import pytest
 
 from diamond.compiler.islands.island import Island
 from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
+from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.stragglers import StragglerPolicy
 from diamond.runtime.checkpoints import leaves
-from diamond.runtime.federation import join
-from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
-from diamond.runtime.islands.rounds.member import RoundMember
-from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
+from diamond.runtime.federation.site import join
 from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from tests.helpers.launching import environment
 
 SCRIPT = """
 import sys, jax, pathlib
-from diamond.runtime.federation.compilation_cache import keep_compiled
+from diamond.runtime.federation.site.compilation_cache import keep_compiled
 
 jax.monitoring.register_event_listener(lambda event, **_: print(event))
 with keep_compiled(pathlib.Path("run")):

@@ -10,19 +10,19 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.expectations import Expectations, Expected
-from diamond.runtime.federation.guard import GuardedLink
-from diamond.runtime.federation.meter import Meter
 from diamond.runtime.federation.protocol import PolicyError, QuotaError
 from diamond.runtime.federation.record import SiteFile, read_site_file
+from diamond.runtime.federation.site.guard import GuardedLink
+from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.study import check_site_scheme, plan_study
-from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from tests.helpers.studies import write_scheme
 
 DIGITS = "digits { batch = 24 }"

@@ -6,12 +6,12 @@ import threading
 import pytest
 from click.testing import CliRunner
 
-from diamond.runtime.cli.explain import explain
+from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.transports.threads import MemberThread
+from diamond.runtime.cli.commands.explain import explain
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.network import traffic
 from diamond.runtime.federation.pieces import PIECE, Pieces
-from diamond.runtime.islands.messages import Message, encode_message
-from diamond.runtime.islands.transports.threads import MemberThread
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")

@@ -10,14 +10,15 @@ from scipy.stats import chisquare
 
 import diamond
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.cli.status import status
-from diamond.runtime.data.table.scans import TableStats
+from diamond.runtime.cli.commands.status import status
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation import protocol, reception
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator import reception
 from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.storage.masks import read_masks
+from diamond.runtime.tables.scans import TableStats
 from tests.helpers import passes
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.sent import read_json

@@ -10,9 +10,14 @@ from scipy.stats import chisquare
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.data.sites import SiteCounts, SiteDataset
-from diamond.runtime.data.table import moments
-from diamond.runtime.data.table.scans import to_scan
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.rounds.protocol import (
+    CONTRIBUTE,
+    SHARE_STATE,
+    Instruction,
+    encode_instruction,
+)
+from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.masks.keys import Masker, name_roster
 from diamond.runtime.federation.masks.numbers import decode_numbers
@@ -20,14 +25,9 @@ from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, Si
 from diamond.runtime.federation.masks.tags import CHUNK
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.protocol import PolicyError
-from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.islands.rounds.protocol import (
-    CONTRIBUTE,
-    SHARE_STATE,
-    Instruction,
-    encode_instruction,
-)
 from diamond.runtime.policy.enforcement import check_enforceable
+from diamond.runtime.tables.scans import to_scan
+from diamond.runtime.tables.sites import moments
 
 SCHEME = """mesh { site = 3 }
 replicas over site { centralization = allreduce(masked = true, weights = examples) }

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from diamond.runtime.federation.catch_up import CatchUpLink, IdleState
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.rounds.protocol import encode_instruction
+from diamond.runtime.federation.coordinator.mean_log import MeanLog
 from diamond.runtime.federation.expectations import RoundExpectations
-from diamond.runtime.federation.guard import GuardedLink
-from diamond.runtime.federation.mean_log import MeanLog
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import PolicyError
-from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.islands.rounds.protocol import encode_instruction
+from diamond.runtime.federation.site.catch_up import CatchUpLink, IdleState
+from diamond.runtime.federation.site.guard import GuardedLink
 from tests.runtime.federation.test_guards import FIRST, SECOND, make_study, zeros
 
 

@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.data.imported import digest_model, list_model_files
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.federation import join, model_transfer
+from diamond.runtime.federation import model_transfer
 from diamond.runtime.federation.expectations import Expectations
 from diamond.runtime.federation.model_transfer import fetch_model, has_model
 from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.site import join
+from diamond.runtime.hub.imported.folder import digest_model, list_model_files
 from tests.helpers.imported import write_model
 from tests.helpers.sent import read_json
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme

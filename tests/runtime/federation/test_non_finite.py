@@ -6,11 +6,11 @@ import threading
 import numpy as np
 import pytest
 
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.coordinator.transport import SiteTransport
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.site_duties import SiteDuties
-from diamond.runtime.federation.transport import SiteTransport
+from diamond.runtime.federation.site.duties import SiteDuties
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 
 pytestmark = pytest.mark.slow

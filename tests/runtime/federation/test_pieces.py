@@ -10,18 +10,19 @@ import numpy as np
 import pytest
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.federation import backlog, handover, join
-from diamond.runtime.federation.pieces import NUM_PIECES, PIECE, Pieces
-from diamond.runtime.federation.protocol import PolicyError
-from diamond.runtime.federation.relay import PiecewiseLink, Relay
-from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.islands.messages import Message, encode_message
-from diamond.runtime.islands.rounds.protocol import (
+from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.rounds.protocol import (
     Instruction,
     encode_contributions,
     encode_instruction,
     evaluate_contributions,
 )
+from diamond.runtime.federation.coordinator import backlog, handover
+from diamond.runtime.federation.pieces import NUM_PIECES, PIECE, Pieces
+from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.relay import PiecewiseLink, Relay
+from diamond.runtime.federation.site import join
+from diamond.runtime.inference.trained_run import read_run
 from tests.helpers import studies
 
 WAITING_BYTES = "diamond.runtime.federation.relay.WAITING_BYTES"

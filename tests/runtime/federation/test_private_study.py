@@ -11,13 +11,13 @@ import pytest
 from diamond.compiler.step.task import KEYS
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
-from diamond.runtime.cli.join import _load_served_scheme
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.failures import InvalidSchemeError, RunInterruptedError, SetupError
-from diamond.runtime.federation.leaving import LeavingLink
-from diamond.runtime.federation.meter import MeteredLink
-from diamond.runtime.federation.rehearsal import rehearse_site
+from diamond.runtime.federation.site.leaving import LeavingLink
+from diamond.runtime.federation.site.meter import MeteredLink
+from diamond.runtime.federation.site.rehearsal import rehearse_site
 from diamond.runtime.federation.study import check_site_scheme
-from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.privacy.sampling import PrivateBatches

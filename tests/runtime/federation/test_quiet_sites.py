@@ -5,11 +5,11 @@ import re
 
 import pytest
 
-from diamond.runtime.federation import join
+from diamond.runtime.actors.rounds import coordinator
+from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.stream import BEAT, Stream
-from diamond.runtime.islands.rounds import coordinator
-from diamond.runtime.islands.rounds.member import RoundMember
+from diamond.runtime.federation.site import join
 from tests.helpers import studies
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 

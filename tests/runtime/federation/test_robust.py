@@ -7,10 +7,10 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.federation import serve
-from diamond.runtime.federation.handover import Handover
+from diamond.runtime.federation.coordinator import serve
+from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.site_duties import SiteDuties
+from diamond.runtime.federation.site.duties import SiteDuties
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.faults import scale_updates, write_digits
@@ -138,7 +138,9 @@ def test_the_others_go_on_without_a_site_that_sends_nan(tmp_path, monkeypatch):
         with pytest.raises(Exception, match="not finite"):
             study.join(0)
 
-    monkeypatch.setattr("diamond.runtime.federation.handover.AWAY_SECONDS", 0.0)
+    monkeypatch.setattr(
+        "diamond.runtime.federation.coordinator.handover.AWAY_SECONDS", 0.0
+    )
     futures = [study.start(join_and_fail), *study.start_sites(sites=[1, 2, 3])]
     result = study.serve()
     assert all(future.result(PATIENCE).steps == 16 for future in futures[1:])

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.vocabulary import Int8, Policy
-from diamond.runtime.federation import join
+from diamond.runtime.federation.site import join
 from tests.helpers import islands, studies
 from tests.helpers.islands import fp64 as fp64
 

@@ -12,15 +12,16 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.federation import join, reception
-from diamond.runtime.federation.mean_log import MeanLog
+from diamond.runtime.federation.coordinator import reception
+from diamond.runtime.federation.coordinator.mean_log import MeanLog
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.site import join
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.islands.rounds import coordinator
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.sent import read_json
 from tests.helpers.studies import (

@@ -6,7 +6,7 @@ from sklearn.metrics import roc_auc_score
 
 from diamond.dsl.vocabulary import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import DataError
-from diamond.runtime.training.binned_auroc import BinnedAuroc, report_auroc
+from diamond.runtime.training.evaluation.binned_auroc import BinnedAuroc, report_auroc
 from tests.helpers.studies import TABLE, Consortium, write_scheme
 
 

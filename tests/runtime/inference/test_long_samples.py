@@ -4,7 +4,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.cli.sample import sample
+from diamond.runtime.cli.commands.sample import sample
 
 
 def test_own_models_get_the_context_of_the_data():

@@ -9,8 +9,8 @@ from diamond.compiler.cost.machine import look_up_machine
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import check_fillable
 from diamond.dsl.syntax.source_file import read_source
-from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.planning import decisions
 from diamond.runtime.planning.candidates import Pricer, Rejection

@@ -27,8 +27,9 @@ from PIL import Image
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.data import arrays, blocks, images
-from diamond.runtime.federation.meter import MeteredLink
+from diamond.runtime.data import blocks
+from diamond.runtime.data.readers import arrays, images
+from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.privacy import sampling
 from diamond.runtime.privacy.promise import format_promise, read_promise

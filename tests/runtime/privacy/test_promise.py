@@ -10,7 +10,8 @@ from PIL import Image
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.data import arrays, blocks, images
+from diamond.runtime.data import blocks
+from diamond.runtime.data.readers import arrays, images
 from diamond.runtime.failures import DataError
 from diamond.runtime.privacy.fingerprints import merge_digests
 from diamond.runtime.privacy.promise import make_promise, read_promise, write_promise

@@ -7,7 +7,7 @@ import jax
 import pytest
 
 from diamond.compiler.compat import make_mesh
-from diamond.compiler.program.hlo import read_collectives
+from diamond.compiler.program.certificate.hlo import read_collectives
 from diamond.runtime.failures import PeerLostError
 from diamond.runtime.processes import placement
 

@@ -9,7 +9,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.storage import visibility
 from diamond.runtime.storage.lock import hold_lock
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from tests.runtime.processes.stores import Texts, in_threads
 
 

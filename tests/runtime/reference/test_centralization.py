@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary import (
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.centralization import adasum, majority
 from diamond.runtime.reference.compression.blockwise import BlockContext
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS
+from diamond.runtime.reference.compression.registry import BLOCK_CODECS
 from tests.runtime.reference.runs import (
     ADAM,
     ByHand,

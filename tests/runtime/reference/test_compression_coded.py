@@ -7,7 +7,7 @@ from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign
 from diamond.runtime.reference import compression, noise
 from diamond.runtime.reference.compression import absmax, qsgd, sign
 from diamond.runtime.reference.compression.blockwise import BlockContext, Residual
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS
+from diamond.runtime.reference.compression.registry import BLOCK_CODECS
 from diamond.runtime.reference.context import ExchangeContext
 from tests.runtime.reference.exchanges import (
     Exchange,

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Bmuf, Int8, Local, Nesterov, NoCompression, SlowMo
-from diamond.runtime.reference.consistency import tables
+from diamond.runtime.reference.consistency import registry as tables
 from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.vectors import get_layout
 from tests.runtime.reference.runs import (

@@ -12,9 +12,10 @@ from diamond.dsl.vocabulary import Components, Policy
 from diamond.runtime.assembly import loading
 from diamond.runtime.assembly.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.data.flow import read_flow
 from diamond.runtime.data.old_formats import FORMAT_2
-from diamond.runtime.federation import join, serve
+from diamond.runtime.data.sites.flow import read_flow
+from diamond.runtime.federation.coordinator import serve
+from diamond.runtime.federation.site import join
 from diamond.runtime.inference import prediction_files
 from tests.helpers.cohorts import Tables, make_factor
 from tests.helpers.islands import fp64 as fp64

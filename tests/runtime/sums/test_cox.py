@@ -5,7 +5,7 @@ import pytest
 from numpy.testing import assert_allclose
 
 from diamond.dsl.vocabulary import Cox
-from diamond.runtime.sums import risk_sets
+from diamond.runtime.sums.regressions import risk_sets
 from diamond.runtime.training.engine import FitError
 from tests.helpers.survival import TRIAL, fit_study, make_trial, read_table
 

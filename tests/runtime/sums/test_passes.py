@@ -14,8 +14,6 @@ from diamond.dsl.load import load_text
 from diamond.runtime.assembly.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data import sampling
-from diamond.runtime.data.table import open as table
-from diamond.runtime.data.table import pieces
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -26,6 +24,8 @@ from diamond.runtime.failures import (
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.sums import rows as chunks
+from diamond.runtime.tables import open as table
+from diamond.runtime.tables.files import pieces
 from diamond.runtime.training.metrics import read_records
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import launch, scheme_in

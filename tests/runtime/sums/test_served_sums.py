@@ -8,11 +8,11 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.federation import join
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
-from diamond.runtime.federation.reception import Reception
-from diamond.runtime.federation.site_setup import SiteSetup
+from diamond.runtime.federation.site import join
+from diamond.runtime.federation.site.setup import SiteSetup
 from diamond.runtime.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import (

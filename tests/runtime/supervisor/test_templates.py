@@ -7,7 +7,7 @@ from signal import SIGTERM
 import pytest
 import yaml
 
-from diamond.runtime.cli.run import run
+from diamond.runtime.cli.commands.run import run
 from diamond.runtime.failures import PeerLostError, UnavailableError
 from diamond.runtime.supervisor.blame import FAILED_CODES, REJECTED_CODES
 from diamond.runtime.supervisor.templates import (

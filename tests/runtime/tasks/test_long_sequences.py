@@ -11,7 +11,10 @@ import pytest
 
 from diamond.compiler.parallelism.layers.token_blocks import MAX_BLOCK_TOKENS
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.estimation.estimates import (
+    add_activation_memory,
+    add_flops,
+)
 from diamond.dsl.vocabulary import (
     CrossEntropy,
     Lora,
@@ -22,7 +25,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.data.text import TextDataset
+from diamond.runtime.data.readers.text import TextDataset
 from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.tasks.losses import cross_entropy, make_example_losses
 from diamond.runtime.tasks.task import make_task

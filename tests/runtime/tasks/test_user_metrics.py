@@ -13,9 +13,9 @@ import diamond
 from diamond.runtime.assembly.preflight import check_data, describe_narrow_arithmetic
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.example_sums import find_nonlinear
 from diamond.runtime.tasks.metrics import compute_metrics
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.user_code.example_sums import find_nonlinear
 
 RNG = np.random.default_rng(0)
 HELD_OUT = {

@@ -16,9 +16,9 @@ from diamond.runtime.failures import PeerLostError, RunError
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.system import background
-from diamond.runtime.training import run_store
 from diamond.runtime.training.engine import Evaluation
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving import run_store
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, final_params, train
 from tests.runtime.processes.stores import Texts, in_threads

@@ -16,10 +16,10 @@ import diamond
 from diamond.runtime import devices
 from diamond.runtime.assembly.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.federation import join
+from diamond.runtime.federation.site import join
+from diamond.runtime.hub.pretrained.pretrained_files import decode_files
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.tasks.user_parts import UserParts
-from diamond.runtime.weights.pretrained_files import decode_files
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.model_folders import WORDS, make_tokenizer, write_folder

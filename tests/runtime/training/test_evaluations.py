@@ -11,8 +11,11 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Evaluation
-from diamond.runtime.training.evaluations import find_best_step, should_stop_early
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.evaluation.evaluations import (
+    find_best_step,
+    should_stop_early,
+)
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, train
 

@@ -11,9 +11,12 @@ from diamond.dsl.vocabulary import Patience
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.training.evaluations import should_stop_early
+from diamond.runtime.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.restorer import count_examples, measures_differently
+from diamond.runtime.training.saving.restorer import (
+    count_examples,
+    measures_differently,
+)
 
 # It overfits within a few steps, so the best one is early.
 TEXT = """

@@ -7,8 +7,8 @@ import pytest
 
 from diamond.dsl.vocabulary import Arrays
 from diamond.runtime.data import DataError
-from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.readers.arrays import open_arrays
 from diamond.runtime.failures import RunError
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift
@@ -20,7 +20,7 @@ ROWS, WIDTH = 400, 4
 @pytest.fixture(autouse=True)
 def small(monkeypatch):
     """Has every file count as large, in blocks of ten rows, of which one is kept."""
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0)
     monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 10 * 4 * WIDTH)
     monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_BYTES", 0)
 

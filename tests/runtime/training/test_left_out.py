@@ -10,7 +10,7 @@ from diamond.dsl.vocabulary import Best
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunError
 from diamond.runtime.training.engine import Evaluation
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, train
 

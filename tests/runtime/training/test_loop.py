@@ -13,7 +13,7 @@ from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE
 from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, final_params, train
 from tests.runtime.processes.stores import Texts, in_threads
@@ -358,7 +358,7 @@ def test_held_out_data_may_go_away_too(tmp_path):
 
 @pytest.mark.parametrize(
     ("rank", "failing"),
-    [(0, "loop.MetricsLog.__init__"), (1, "run_store.ChecksumStore.write")],
+    [(0, "loop.MetricsLog.__init__"), (1, "saving.run_store.ChecksumStore.write")],
     ids=["metrics", "checksums"],
 )
 def test_no_process_waits_for_one_that_cannot_write(

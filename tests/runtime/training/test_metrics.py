@@ -13,7 +13,7 @@ from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
 from diamond.runtime.training import metrics
 from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 
 BROKEN = [
     '{"step": "x", "loss": 1.0}',

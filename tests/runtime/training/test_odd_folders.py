@@ -14,7 +14,7 @@ from diamond.dsl.vocabulary import Axis, Digits, Mlp, Replicas, Scheme, Train
 from diamond.runtime.checkpoints import CheckpointReader, manifest
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import Failure
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, train
 

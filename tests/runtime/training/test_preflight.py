@@ -11,16 +11,17 @@ from flax import nnx
 import diamond
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
+from diamond.runtime.actors import launch
+from diamond.runtime.actors.messages import Message
 from diamond.runtime.assembly import run
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError, InvalidSchemeError
-from diamond.runtime.federation import protocol, serve, summaries
+from diamond.runtime.federation import protocol, summaries
+from diamond.runtime.federation.coordinator import serve
 from diamond.runtime.federation.record import Record
-from diamond.runtime.federation.site_setup import SiteSetup
-from diamond.runtime.islands import launch
-from diamond.runtime.islands.messages import Message
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.federation.site.setup import SiteSetup
+from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.studies import KilledError, Watcher, kill
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(`spread`|parts of a batch)")

@@ -8,7 +8,7 @@ import pytest
 import diamond
 from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.failures import RunError
-from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.traces import list_traced_steps, read_events
 from tests.runtime.fakes import Drift, Numbers, train

@@ -21,8 +21,8 @@ from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.cli import main
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.table import open as table
 from diamond.runtime.failures import RunError
+from diamond.runtime.tables import open as table
 from diamond.runtime.training.loop import TrainingSchedule
 from tests.helpers.launching import same_bits
 from tests.runtime.training.test_loop import params_of, run
@@ -70,7 +70,7 @@ def trained(root: Path, steps: int, out: str = "run") -> bytes:
 
 @pytest.fixture
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.tables.open.MAX_IN_MEMORY_BYTES", 0)
 
 
 def test_a_run_goes_on_with_the_same_examples(root: Path, large: None) -> None:
@@ -82,7 +82,7 @@ def test_a_run_goes_on_with_the_same_examples(root: Path, large: None) -> None:
 def test_a_number_that_changes_is_found_where_it_is_read(
     root: Path, large: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.digests.HASHED_BYTES", 100)
+    monkeypatch.setattr("diamond.runtime.tables.files.digests.HASHED_BYTES", 100)
     trained(root, 140)  # an epoch: every block was read
     write(root / "2.parquet", 2, changed=1.0)
     with pytest.raises(

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from diamond.compiler.program.model_flops import count_model_flops
+from diamond.compiler.program.estimation.model_flops import count_model_flops
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import PEAK_TFLOPS, find_peak_flops
 from diamond.runtime.assembly.run import run_session

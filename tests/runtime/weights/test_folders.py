@@ -9,13 +9,16 @@ from click.testing import CliRunner
 from flax.nnx.traversals import unflatten_mapping
 
 import diamond
-from diamond.dsl.vocabulary.hugging_face import build_config, parse_settings
+from diamond.dsl.vocabulary.hub.hugging_face import build_config, parse_settings
 from diamond.runtime.assembly.loading import keep_old_scheme
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.data.old_formats import FORMAT_1
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.hub.pretrained.hugging_face import (
+    from_hugging_face,
+    write_hugging_face,
+)
 from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.weights.hugging_face import from_hugging_face, write_hugging_face
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import LLAMA, make_tensors, write_folder
 

@@ -11,7 +11,7 @@ import pytest
 
 import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.vocabulary.hugging_face import build_config, read_settings
+from diamond.dsl.vocabulary.hub.hugging_face import build_config, read_settings
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.weights.safetensors import read_tensors
 

@@ -14,12 +14,12 @@ from diamond.dsl.check.imported import check_imported_files
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.data.imported import list_model_files
-from diamond.runtime.data.limits import make_limits
 from diamond.runtime.failures import DataError, Failure
+from diamond.runtime.hub.imported.folder import list_model_files
+from diamond.runtime.hub.pretrained import start
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.policy.limits import make_limits
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.weights import start
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.imported import write_model
 

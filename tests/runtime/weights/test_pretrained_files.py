@@ -11,7 +11,7 @@ import pytest
 import diamond
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.weights.pretrained_files import encode_files
+from diamond.runtime.hub.pretrained.pretrained_files import encode_files
 
 # Of newer and of older versions of transformers, which have other names for some.
 CONFIG = {

@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 
 import diamond
-from diamond.dsl.vocabulary.hugging_face import build_config
+from diamond.dsl.vocabulary.hub.hugging_face import build_config
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
-from diamond.runtime.weights import start
+from diamond.runtime.hub.pretrained import start
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
 SCHEMES = {

@@ -9,7 +9,7 @@ import pytest
 
 from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
-from diamond.compiler.exchange.tables import make_codec
+from diamond.compiler.exchange.registry import make_codec
 from diamond.dsl.vocabulary import Cast, Int4, Int8, Local, Qsgd, Sign, Synchronous
 from tests.compiler.exchange.numpy_codecs import SEED, through, uniform
 from tests.compiler.exchange.rounds import drawn, exchanged, messages_of

@@ -12,12 +12,12 @@ import ml_dtypes
 import numpy as np
 import pytest
 
+from diamond.runtime.actors.messages import Message, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
 from diamond.runtime.federation.network import hub, limits, stream
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.network.stream import estimate_sent_bytes
-from diamond.runtime.islands.messages import Message, encode_message
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
 from tests.helpers.transports import wait_until
 

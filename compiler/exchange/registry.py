@@ -1,0 +1,388 @@
+"""Registry that maps the terms of the language to their implementations.
+
+A *term* is a frozen dataclass from `dsl.vocabulary` that holds a user's choice, such as
+`Int8(block=256)`. Each table maps a term's class to a factory for one of the interfaces
+in `contract.py`. The compiler calls `make_mixer` (the communication) and `make_rule`
+(what is averaged, and when) for each exchange between replicas.
+
+To add an algorithm, write its module and add one row here; see
+`docs/development/adding_an_algorithm.md`.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import fields
+from typing import Any, TypeVar
+
+from diamond.compiler.exchange.centralization.adasum import adasum
+from diamond.compiler.exchange.centralization.allreduce import allreduce
+from diamond.compiler.exchange.centralization.gossip import gossip
+from diamond.compiler.exchange.centralization.majority import majority
+from diamond.compiler.exchange.centralization.masked import common_int8, sum_as_integers
+from diamond.compiler.exchange.centralization.parameter_server import parameter_server
+from diamond.compiler.exchange.centralization.robust import robust
+from diamond.compiler.exchange.compression.cast import cast
+from diamond.compiler.exchange.compression.dgc import dgc
+from diamond.compiler.exchange.compression.gradiveq import gradiveq
+from diamond.compiler.exchange.compression.int4 import int4
+from diamond.compiler.exchange.compression.int8 import int8
+from diamond.compiler.exchange.compression.none import none
+from diamond.compiler.exchange.compression.onebit import onebit
+from diamond.compiler.exchange.compression.powersgd import powersgd
+from diamond.compiler.exchange.compression.qsgd import qsgd
+from diamond.compiler.exchange.compression.randomk import randomk
+from diamond.compiler.exchange.compression.sign import sign
+from diamond.compiler.exchange.compression.ternary import ternary
+from diamond.compiler.exchange.compression.tile_topk import tile_topk
+from diamond.compiler.exchange.compression.topk import topk
+from diamond.compiler.exchange.consistency.asynchronous import asynchronous
+from diamond.compiler.exchange.consistency.elastic import elastic
+from diamond.compiler.exchange.consistency.hogwild import hogwild
+from diamond.compiler.exchange.consistency.local import (
+    NO_CORRECTION,
+    average_parameters,
+    local,
+)
+from diamond.compiler.exchange.consistency.pipelined import pipelined
+from diamond.compiler.exchange.consistency.queued import queued
+from diamond.compiler.exchange.consistency.stale_synchronous import stale_synchronous
+from diamond.compiler.exchange.consistency.streaming import streaming
+from diamond.compiler.exchange.consistency.synchronous import synchronous
+from diamond.compiler.exchange.contract import (
+    Codec,
+    Compressor,
+    DriftCorrection,
+    ExchangeContext,
+    Mixer,
+    OuterOptimizer,
+    Rule,
+)
+from diamond.compiler.exchange.correction.proximal import proximal
+from diamond.compiler.exchange.correction.scaffold import scaffold
+from diamond.compiler.exchange.outer.average import average
+from diamond.compiler.exchange.outer.bmuf import bmuf
+from diamond.compiler.exchange.outer.nesterov import nesterov
+from diamond.compiler.exchange.outer.slowmo import slowmo
+from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
+from diamond.compiler.exchange.payloads.gathered import make_gatherer
+from diamond.compiler.exchange.payloads.shard_layout import group_leaves
+from diamond.compiler.exchange.payloads.uncompressed import (
+    exempt_leaves,
+    find_uncompressed,
+    skip_vectors,
+)
+from diamond.compiler.exchange.staleness import make_delay_distribution
+from diamond.compiler.plan import TensorSpec
+from diamond.compiler.random_bits import Stream
+from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.queries.traits import (
+    BLOCKWISE_CODECS,
+    VECTOR_CODECS,
+    count_queued_rounds,
+    get_exchange_period,
+    is_streaming,
+)
+from diamond.dsl.vocabulary.registry import check_implementations
+from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
+
+T = TypeVar("T")
+Encoder = TypeVar("Encoder", Codec, Compressor)
+
+
+def _make_allreduce(
+    config: Any, compression: Compression, context: ExchangeContext
+) -> Mixer:
+    if config.reduce == "adasum":
+        stacked = frozenset(i for i, t in enumerate(context.tensors) if t.is_stacked)
+        return adasum(
+            wire=context.wire,
+            sharding_axes=context.sharding_axes,
+            stacked_indices=stacked,
+        )
+    if config.is_robust:
+        is_blockwise = type(compression) in CODECS
+        codec = make_codec(compression) if is_blockwise else compression
+        gatherer = make_gatherer(codec, context.tensors, _get_exclude(compression))
+        return robust(
+            wire=context.wire,
+            gatherer=gatherer,
+            reduce=config.reduce,
+            faulty=config.faulty,
+        )
+    if config.reduce == "majority":
+        # Voting works for any shape, so only the `exclude` patterns exempt tensors.
+        reasons = find_uncompressed(context.tensors, none(), _get_exclude(compression))
+        return majority(wire=context.wire, uncompressed=frozenset(reasons))
+    return allreduce(
+        wire=sum_as_integers(context.wire) if config.masked else context.wire,
+        compressor=make_compressor(compression, context, is_masked=config.masked),
+        algorithm=config.algorithm,
+    )
+
+
+def _make_server(
+    config: vocabulary.ParameterServer,
+    compression: Compression,
+    context: ExchangeContext,
+) -> Mixer:
+    # The shard layout is fixed for the run, so it must suit every scheduled codec.
+    schedule = context.all_compressions or (compression,)
+    blocks = [make_codec(phase).block for phase in schedule]
+    uncompressed = [find_exempt_leaves(phase, context.tensors) for phase in schedule]
+    return parameter_server(
+        wire=context.wire,
+        codec=make_codec(compression),
+        groups=group_leaves(blocks, uncompressed, len(context.tensors)),
+        uncompressed=find_exempt_leaves(compression, context.tensors),
+        num_owners=config.shards or context.wire.size,
+        num_stragglers=config.backup,
+    )
+
+
+def _make_local(
+    config: Any, context: ExchangeContext, is_exact: bool, has_anchor: bool
+) -> Rule:
+    """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
+    outer = _look_up(OUTERS, config.outer)(config.outer, context)
+    if count_queued_rounds(config):
+        rule = streaming(
+            every=config.every, outer=outer, merge=config.merge, unsent=config.unsent
+        )
+        return queued(rule=rule, delay=config.delay)
+    if is_streaming(config):
+        return streaming(
+            every=config.every,
+            outer=outer,
+            delay=config.delay,
+            merge=config.merge,
+            progress=config.progress,
+            unsent=config.unsent,
+        )
+    correction = NO_CORRECTION
+    if config.correction is not None:
+        correction = _look_up(CORRECTIONS, config.correction)(config.correction, config)
+    return local(
+        every=config.every,
+        outer=outer,
+        is_exact=is_exact,
+        has_anchor=has_anchor,
+        optimizer_state=config.state,
+        correction=correction,
+    )
+
+
+# Blockwise encodings, which do not depend on how the payloads are communicated. Each
+# factory takes the term's arguments as keywords.
+CODECS: dict[type, Callable[..., Codec]] = {
+    vocabulary.NoCompression: none,
+    vocabulary.Cast: cast,
+    vocabulary.Int8: int8,
+    vocabulary.Int4: int4,
+    vocabulary.Qsgd: qsgd,
+    vocabulary.Sign: sign,
+}
+# Methods that run their own collectives, and so work only with `allreduce`.
+COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
+    vocabulary.TopK: lambda config, context: topk(**_to_kwargs(config)),
+    vocabulary.TileTopK: lambda config, context: tile_topk(
+        **_to_kwargs(config), tensors=context.tensors
+    ),
+    vocabulary.RandomK: lambda config, context: randomk(**_to_kwargs(config)),
+    vocabulary.Dgc: lambda config, context: dgc(
+        density=config.density, momentum=config.momentum
+    ),
+    vocabulary.PowerSgd: lambda config, context: powersgd(
+        rank=config.rank,
+        feedback=config.feedback,
+        seed=context.wire.derive_shared_seed(Stream.FACTORS),
+    ),
+    vocabulary.Ternary: lambda config, context: ternary(
+        **_to_kwargs(config), num_members=context.wire.size
+    ),
+    # The planner splits `onebit` into two stages, the second with `start = 0`.
+    vocabulary.OneBit: lambda config, context: onebit(
+        is_warmup=config.start > 0, adam=context.adam, num_members=context.wire.size
+    ),
+    vocabulary.Gradiveq: lambda config, context: gradiveq(
+        **_to_kwargs(config), seed=context.wire.derive_shared_seed(Stream.BASES)
+    ),
+}
+MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
+    vocabulary.AllReduce: _make_allreduce,
+    vocabulary.ParameterServer: _make_server,
+    vocabulary.Gossip: lambda config, compression, context: gossip(
+        wire=context.wire,
+        codec=make_codec(compression),
+        uncompressed=find_exempt_leaves(compression, context.tensors),
+        topology=config.topology,
+        push_sum=config.push_sum,
+    ),
+}
+OUTERS: dict[type, Callable[[Any, ExchangeContext], OuterOptimizer]] = {
+    vocabulary.Average: lambda config, context: average(),
+    vocabulary.Nesterov: lambda config, context: nesterov(**_to_kwargs(config)),
+    vocabulary.SlowMo: lambda config, context: slowmo(**_to_kwargs(config)),
+    vocabulary.Bmuf: lambda config, context: bmuf(
+        **_to_kwargs(config), num_replicas=context.wire.size
+    ),
+}
+CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
+    vocabulary.Scaffold: lambda config, rule: scaffold(every=rule.every),
+    vocabulary.Proximal: lambda config, rule: proximal(**_to_kwargs(config)),
+}
+# `local` also depends on the compression, so `make_rule` builds it separately.
+RULES: dict[type, Callable[[Any, ExchangeContext], Rule]] = {
+    vocabulary.Synchronous: lambda config, context: synchronous(),
+    vocabulary.Pipelined: lambda config, context: pipelined(**_to_kwargs(config)),
+    vocabulary.StaleSynchronous: lambda config, context: stale_synchronous(
+        distribution=make_delay_distribution(config.delays, config.bound),
+        wire=context.wire,
+    ),
+    vocabulary.Asynchronous: lambda config, context: asynchronous(
+        max_staleness=config.max_staleness,
+        compensation=config.compensation,
+        strength=config.strength,
+        distribution=make_delay_distribution(config.delays, config.max_staleness),
+        wire=context.wire,
+    ),
+    vocabulary.Hogwild: lambda config, context: hogwild(
+        **_to_kwargs(config),
+        wire=context.wire,
+        global_positions=context.global_positions,
+    ),
+    vocabulary.Elastic: lambda config, context: elastic(
+        **_to_kwargs(config), wire=context.wire
+    ),
+}
+
+# A missing implementation fails at import, not in the middle of a run.
+_LOCATION = "of compiler/exchange/registry.py"
+check_implementations(
+    "compression", (*CODECS, *COMPRESSORS), f"CODECS or COMPRESSORS {_LOCATION}"
+)
+check_implementations("centralization", MIXERS, f"MIXERS {_LOCATION}")
+check_implementations("outer", OUTERS, f"OUTERS {_LOCATION}")
+check_implementations("correction", CORRECTIONS, f"CORRECTIONS {_LOCATION}")
+check_implementations("consistency", (*RULES, vocabulary.Local), f"RULES {_LOCATION}")
+assert set(BLOCKWISE_CODECS) <= set(CODECS), (
+    "a codec declared `is_blockwise` needs a row in CODECS"
+)
+
+
+def make_codec(config: object) -> Codec:
+    """Builds the codec for a blockwise compression term.
+
+    Example:
+        >>> make_codec(vocabulary.Int8(block=64)).block
+        64
+    """
+    return _exempt_vectors(_look_up(CODECS, config)(**_to_kwargs(config)), config)
+
+
+def make_compressor(
+    config: Compression, context: ExchangeContext, *, is_masked: bool = False
+) -> Compressor:
+    """Builds the compressor for any compression term.
+
+    Tensors that match the term's `exclude` patterns, or whose shape the algorithm
+    skips, are averaged uncompressed.
+    """
+    if is_masked and isinstance(config, vocabulary.Int8):
+        compressor = common_int8(**_to_kwargs(config), num_members=context.wire.size)
+    elif type(config) in CODECS:
+        compressor = compressed_mean(make_codec(config), context.wire.size)
+    else:
+        compressor = _exempt_vectors(
+            _look_up(COMPRESSORS, config)(config, context), config
+        )
+    reasons = find_uncompressed(context.tensors, compressor, _get_exclude(config))
+    return exempt_leaves(compressor, reasons, len(context.tensors))
+
+
+def _exempt_vectors(codec: Encoder, config: object) -> Encoder:
+    """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
+    if isinstance(config, VECTOR_CODECS):
+        return codec
+    return codec._replace(
+        skip_reason=lambda shape: skip_vectors(shape) or codec.skip_reason(shape)
+    )
+
+
+def make_mixer(
+    centralization: Centralization, compression: Compression, context: ExchangeContext
+) -> Mixer:
+    """Builds the communication of an exchange: all-reduce, server or gossip."""
+    return _look_up(MIXERS, centralization)(centralization, compression, context)
+
+
+def make_rule(
+    consistency: Consistency,
+    centralization: Centralization,
+    context: ExchangeContext,
+    *,
+    is_exact: bool,
+    has_anchor: bool = False,
+) -> Rule:
+    """Builds the rule that determines what replicas average, and when.
+
+    Args:
+        consistency: The consistency term, e.g. `Local(every=8)`.
+        centralization: The centralization term of the same axis. Gossip always averages
+            parameters and takes only the period from `consistency`.
+        context: Axis and tensors of the exchange.
+        is_exact: Whether parameters can be averaged directly; see
+            `can_average_directly`.
+        has_anchor: Whether `local` must store the parameters of the last exchange even
+            if it averages directly, because another phase of the run needs them.
+    """
+    if isinstance(centralization, vocabulary.Gossip):
+        every = get_exchange_period(centralization, consistency) or 1
+        return average_parameters(every=every)
+    if isinstance(consistency, vocabulary.Local):
+        return _make_local(consistency, context, is_exact, has_anchor)
+    return _look_up(RULES, consistency)(consistency, context)
+
+
+def can_average_directly(
+    compression: Compression, centralization: Centralization
+) -> bool:
+    """Returns whether parameters can be averaged directly.
+
+    Gossip always mixes parameters. Otherwise lossy codecs, and all reductions but the
+    mean, are applied to the displacement since the last exchange, which is smaller than
+    the parameters and so incurs a smaller error.
+    """
+    match centralization:
+        case vocabulary.Gossip():
+            return True
+        case vocabulary.AllReduce(reduce=reduce) if reduce != "mean":
+            return False
+    return type(compression) in CODECS and make_codec(compression).is_exact
+
+
+def find_exempt_leaves(
+    config: Compression, tensors: Sequence[TensorSpec]
+) -> frozenset[int]:
+    """Returns the indices of the leaves that the term excludes or its codec skips."""
+    return frozenset(
+        find_uncompressed(tensors, make_codec(config), _get_exclude(config))
+    )
+
+
+def _look_up(table: dict[type, T], config: object) -> T:
+    """Returns a table's factory for `config`, or raises a ValueError if it has none."""
+    if type(config) not in table:
+        supported = ", ".join(cls.__name__ for cls in table)
+        raise ValueError(
+            f"{config!r} has no row in the table {_LOCATION} that lists {supported}"
+        )
+    return table[type(config)]
+
+
+def _to_kwargs(config: Any) -> dict[str, Any]:
+    """Returns a term's arguments, without `exclude`, which this module applies."""
+    names = [field.name for field in fields(config) if field.name != "exclude"]
+    return {name: getattr(config, name) for name in names}
+
+
+def _get_exclude(config: Compression) -> tuple[str, ...]:
+    return getattr(config, "exclude", ())

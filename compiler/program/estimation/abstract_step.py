@@ -1,0 +1,41 @@
+"""Traces a training step from shapes alone, to estimate its work and its memory."""
+
+from typing import Any
+
+import jax
+
+from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
+from diamond.compiler.program.estimation.liveness import (
+    count_host_bytes,
+    estimate_peak_bytes,
+)
+from diamond.compiler.step.context import StepFn
+
+
+class AbstractStep:
+    """A training step as a `jaxpr`, JAX's traced program, without dead code."""
+
+    def __init__(self, step: StepFn, state: Any, batch: Any) -> None:
+        jaxpr = jax.make_jaxpr(step)(state, batch).jaxpr
+        self.jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
+        self._num_leaves = len(jax.tree.leaves(state))
+
+    def estimate_temporaries(self, plan: Plan, is_on_cpu: bool) -> list[MemoryItem]:
+        """Returns the step's peak temporary memory, beyond what `plan.memory` lists."""
+        jaxpr = self.jaxpr
+        # The new state reuses the buffers of the old, whose leaves come first in the
+        # inputs and the outputs. A CPU may have to copy an old value that is still
+        # needed. On an accelerator, one kernel writes all new state of a parameter, so
+        # no old state is copied.
+        donated = jaxpr.outvars[: self._num_leaves] if is_on_cpu else []
+        aliases = list(zip(donated, jaxpr.invars, strict=False))
+        # The peak includes the gradients, which the plan already lists.
+        peak_bytes = estimate_peak_bytes(jaxpr, aliases)
+        grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
+        items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]
+        if plan.remat == "offload" and (
+            offloaded_bytes := estimate_peak_bytes(jaxpr, aliases, count_host_bytes)
+        ):
+            items.append(MemoryItem(ON_HOST, offloaded_bytes))
+        return items

@@ -1,0 +1,101 @@
+"""Counts the operations of a jaxpr in the classes that the cost model prices."""
+
+import math
+from collections import Counter
+from typing import Any
+
+from jax.extend import core
+
+from diamond.compiler.compat import (
+    count_scan_operands,
+    iter_equations,
+    iter_inner_jaxprs,
+)
+from diamond.compiler.plan import Work
+from diamond.compiler.plan.scopes import parse_branch_fractions
+from diamond.compiler.plan.work import count_atom_bytes
+from diamond.compiler.program.estimation.dataflow import ALIASING
+from diamond.compiler.program.estimation.liveness import FUSIBLE
+from diamond.compiler.program.estimation.model_flops import count_product_flops
+
+# These only choose where a reader finds each element.
+_VIEWS = {"broadcast_in_dim", "iota", "slice", "dynamic_slice", "split", "transpose"}
+_ATTENTION_LOOPS = {"_attend_tiles", "_attend_tiles_vjp"}
+
+
+def count_work(jaxpr: core.Jaxpr, *, is_on_cpu: bool = True) -> Work:
+    """Returns the work of a jaxpr without dead code. A `while` counts one iteration.
+
+    Example:
+        >>> import jax, jax.numpy as jnp
+        >>> work = count_work(jax.make_jaxpr(lambda a: a @ a)(jnp.ones((4, 4))).jaxpr)
+        >>> work.product_flops, work.product_bytes
+        (128.0, 192.0)
+    """
+    return Work(**_count_jaxpr(jaxpr, "", is_on_cpu))
+
+
+def _count_jaxpr(jaxpr: core.Jaxpr, scope: str, is_on_cpu: bool) -> Counter[str]:
+    total: Counter[str] = Counter()
+    for equation in jaxpr.eqns:
+        path = f"{scope}/{equation.source_info.name_stack}"
+        if bodies := list(iter_inner_jaxprs(equation)):
+            total.update(_count_bodies(equation, bodies, path, is_on_cpu))
+            continue
+        # A pipeline's branches are labelled with how often each stage takes them.
+        shares = parse_branch_fractions(path) or (1,)
+        total.update(_scale(_count_operation(equation), sum(shares) / len(shares)))
+    return total
+
+
+def _count_bodies(
+    equation: core.JaxprEqn, bodies: list[core.Jaxpr], scope: str, is_on_cpu: bool
+) -> Counter[str]:
+    """Counts a call, a loop or a conditional."""
+    name, params = equation.primitive.name, equation.params
+    if name.startswith(("scatter", "reduce", "select_and")):  # The body is of scalars.
+        return _count_operation(equation)
+    if platforms := params.get("branches_platforms"):
+        is_taken = [each is None or (is_on_cpu and "cpu" in each) for each in platforms]
+        bodies = [bodies[is_taken.index(True)]]
+    counts = [_count_jaxpr(body, scope, is_on_cpu) for body in bodies]
+    if name == "cond" and not any(map(_is_pipeline_branch, bodies)):
+        return max(counts, key=Counter.total)
+    total = sum(counts, Counter())
+    if name == "scan":
+        total = _scale(total, params["length"])
+        num_consts, num_carry = count_scan_operands(params)
+        sliced = equation.invars[num_consts + num_carry :]
+        total["other_bytes"] += count_atom_bytes(
+            [*sliced, *equation.outvars[num_carry:]]
+        )
+    if params.get("name") in _ATTENTION_LOOPS:
+        total["tile_bytes"] = total.pop("product_bytes", 0) + total.pop(
+            "other_bytes", 0
+        )
+        total["kernels"] = 1
+    return total
+
+
+def _is_pipeline_branch(jaxpr: core.Jaxpr) -> bool:
+    scopes = (str(each.source_info.name_stack) for each in iter_equations(jaxpr))
+    return any(map(parse_branch_fractions, scopes))
+
+
+def _count_operation(equation: core.JaxprEqn) -> Counter[str]:
+    name = equation.primitive.name
+    if name in ALIASING or name in _VIEWS:
+        return Counter()
+    if name in FUSIBLE:
+        result: Any = equation.outvars[0].aval
+        return Counter(elements=math.prod(result.shape))
+    num_bytes = count_atom_bytes([*equation.invars, *equation.outvars])
+    if name == "dynamic_update_slice":  # The rest of the array stays where it is.
+        num_bytes = 2 * count_atom_bytes(equation.invars[1:])
+    if flops := count_product_flops(equation):
+        return Counter(product_flops=flops, product_bytes=num_bytes, kernels=1)
+    return Counter(other_bytes=num_bytes, kernels=1)
+
+
+def _scale(counts: Counter[str], factor: Any) -> Counter[str]:
+    return Counter({name: count * float(factor) for name, count in counts.items()})

@@ -1,0 +1,241 @@
+"""Estimates the peak temporary memory of a jaxpr without compiling it.
+
+`Program.explain` reports this estimate as activation memory. The analysis walks the
+operations in jaxpr order and approximates XLA's buffer assignment:
+
+* An array is live from its definition to its last read.
+* An elementwise result is fused, and takes no memory, if all its readers are
+  elementwise. See `_can_fuse` for the exceptions.
+* An elementwise result may overwrite an operand that is not read again.
+* An output overwrites its donated input, which is copied first if it is still needed.
+* A loop updates its carry in place. A loop body, or the largest branch of a `cond`,
+  adds its internal peak.
+
+Sets of operations are integer bitsets, with bit i for operation i.
+`docs/explanation/measurements.md` compares the estimates with XLA's numbers.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax.extend import core
+
+from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.plan.work import count_atom_bytes
+from diamond.compiler.program.estimation.dataflow import (
+    ArrayNode,
+    OpNode,
+    SizeFn,
+    build_graph,
+)
+
+
+def _parse_names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+# Fusible primitives. XLA duplicates a cheap one into each reader, but fuses an
+# expensive one only if it has a single reader.
+_CHEAP = _parse_names("""
+    broadcast_in_dim iota convert_element_type transpose slice rev pad split
+    dynamic_slice eq lt le gt ge ne and or not is_finite add sub mul neg max
+    min abs sign square integer_pow add_any floor ceil round clamp select_n
+    xor shift_right_logical shift_left population_count axis_index
+""")
+_EXPENSIVE = _parse_names("""
+    gather exp exp2 log log1p tanh logistic rsqrt sqrt div sin cos pow erf rem
+    expm1 nextafter erf_inv cbrt
+""")
+FUSIBLE = _CHEAP | _EXPENSIVE
+
+
+def count_device_bytes(var: Any) -> int:
+    """Returns the size of a jaxpr variable in bytes, or 0 if it is in host memory."""
+    return 0 if _is_on_host(var) else count_atom_bytes([var])
+
+
+def count_host_bytes(var: Any) -> int:
+    """Returns the size of a jaxpr variable in bytes, or 0 if it is in device memory."""
+    return count_atom_bytes([var]) if _is_on_host(var) else 0
+
+
+def estimate_peak_bytes(
+    jaxpr: core.Jaxpr,
+    aliases: Sequence[tuple[Any, Any]],
+    count_bytes: SizeFn = count_device_bytes,
+) -> int:
+    """Returns the peak bytes of live temporaries, excluding arguments and results.
+
+    Args:
+        jaxpr: The computation to analyze.
+        aliases: `(outvar, invar)` pairs in which the output overwrites a donated input.
+        count_bytes: `count_device_bytes` or `count_host_bytes`.
+
+    Example:
+        >>> import jax, jax.numpy as jnp
+        >>> a = jnp.ones((8, 8))
+        >>> traced = jax.make_jaxpr(lambda a: jnp.tanh(a @ a) @ a)(a)
+        >>> estimate_peak_bytes(traced.jaxpr, [])
+        256
+    """
+    ops, env, direct_results = build_graph(jaxpr, count_bytes)
+    _mark_ancestors(ops)
+    _mark_fused(ops, direct_results)
+    _mark_run_times(ops)
+
+    # Defensive copies of donated inputs are live from the start.
+    bytes_freed_at: defaultdict[int, int] = defaultdict(int)
+    for new, old in aliases:
+        if not isinstance(new, core.Literal) and _needs_copy(ops, env[new], env[old]):
+            bytes_freed_at[_find_last_read(ops, env[old])] += env[new].num_bytes
+    peak_bytes = live_bytes = sum(bytes_freed_at.values())
+
+    for index, op in enumerate(ops):
+        for array in filter(_is_temporary, op.outputs):
+            live_bytes += array.num_bytes
+            bytes_freed_at[_find_last_read(ops, array)] += array.num_bytes
+        # Operands and outputs coexist during an operation, unless they share a buffer.
+        body_bytes, carry = _analyze_body(op, count_bytes)
+        reused_bytes = _count_reused_bytes(ops, index, carry)
+        peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
+        live_bytes -= bytes_freed_at[index]
+    return peak_bytes
+
+
+def _is_temporary(array: ArrayNode) -> bool:
+    """Whether an array is materialized and is neither an argument nor a result."""
+    return not (array.is_argument or array.is_fused or array.is_result)
+
+
+def _is_on_host(var: Any) -> bool:
+    return bool(var.aval.memory_space == jax.memory.Space.Host)
+
+
+def _analyze_body(
+    op: OpNode, count_bytes: SizeFn
+) -> tuple[int, list[ArrayNode | None]]:
+    """Returns the peak bytes inside a control-flow operation, and its loop carry."""
+    if op.name == "cond":
+        # Only one branch runs, so the branches share their memory.
+        branches = map(unwrap_jaxpr, op.params["branches"])
+        return max(estimate_peak_bytes(b, [], count_bytes) for b in branches), []
+    if op.name == "scan":
+        body = unwrap_jaxpr(op.params["jaxpr"])
+        num_consts, num_carry = count_scan_operands(op.params)
+        carry = op.operands[num_consts : num_consts + num_carry]
+    elif op.name == "while":
+        body = unwrap_jaxpr(op.params["body_jaxpr"])
+        num_consts = op.params["body_nconsts"]
+        carry = op.operands[op.params["cond_nconsts"] + num_consts :]
+    else:
+        return 0, []
+    # A loop body maps (*consts, *carry, *xs) to (*carry, *ys).
+    aliases = zip(body.outvars[: len(carry)], body.invars[num_consts:], strict=False)
+    return estimate_peak_bytes(body, list(aliases), count_bytes), carry
+
+
+def _mark_ancestors(ops: list[OpNode]) -> None:
+    """Sets `ancestors` and `stored_ancestors` of each array."""
+    for index, op in enumerate(ops):
+        ancestors = stored_ancestors = 0
+        for array in op.inputs:
+            ancestors |= array.ancestors
+            stored_ancestors |= array.stored_ancestors
+        for array in op.outputs:
+            # This is an approximation, since `_mark_fused` needs these sets first.
+            is_reused = op.name in _EXPENSIVE and len(array.readers) > 1
+            is_stored = is_reused or op.name not in FUSIBLE
+            array.ancestors = ancestors | (1 << index)
+            array.stored_ancestors = ancestors if is_stored else stored_ancestors
+
+
+def _mark_fused(ops: list[OpNode], direct_results: set[ArrayNode]) -> None:
+    """Sets `is_fused` and `is_recomputed` on the outputs of fusible operations."""
+    for op in ops:
+        for array in op.outputs:
+            if not _can_fuse(ops, op, array):
+                continue
+            # A result is stored even if its readers compute it again.
+            array.is_fused = not array.is_result
+            is_loaded = array in direct_results and _has_large_operands(op, array)
+            array.is_recomputed = not is_loaded
+
+
+def _has_large_operands(op: OpNode, array: ArrayNode) -> bool:
+    """Whether `array` is computed from several arrays of at least half its size."""
+    large_operands = [x for x in op.inputs if 2 * x.num_bytes >= array.num_bytes]
+    # Arguments are recorded with size 0, so assume that they are large.
+    has_argument = any(operand.is_argument for operand in op.inputs)
+    return len(large_operands) > 1 or (has_argument and len(op.inputs) > 1)
+
+
+def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
+    """Whether every reader of `array` can compute it inline instead of loading it."""
+    if op.name not in FUSIBLE:
+        return False
+    readers = [ops[index] for index in array.readers]
+    for reader in readers:
+        # A matrix product absorbs a transpose into its dimension numbers.
+        absorbs_transpose = op.name == "transpose" and reader.name == "dot_general"
+        if reader.name not in FUSIBLE and not absorbs_transpose:
+            return False
+    num_uses = len(readers) + 1 if array.is_result else len(readers)
+    if num_uses <= 1:
+        return True  # With a single use, fusion duplicates no work.
+    if op.name in _EXPENSIVE:
+        return False
+    # Fusion keeps the operands alive until the last reader runs. If they are large and
+    # one reader depends on another, XLA materializes the array instead.
+    op_bit = 1 << array.defined_at
+    reader_inputs = [operand for reader in readers for operand in reader.inputs]
+    has_late_reader = any(x.stored_ancestors & op_bit for x in reader_inputs)
+    return not (has_late_reader and _has_large_operands(op, array))
+
+
+def _mark_run_times(ops: list[OpNode]) -> None:
+    """Sets `runs_during`, in reverse order to propagate it along fusion chains."""
+    for index, op in reversed(list(enumerate(ops))):
+        for array in op.outputs:
+            if not array.is_fused:
+                op.runs_during |= 1 << index
+            for reader in array.readers:
+                recomputes = array.is_recomputed and ops[reader].name in FUSIBLE
+                if array.is_fused or recomputes:
+                    op.runs_during |= ops[reader].runs_during
+
+
+def _find_reads(ops: list[OpNode], array: ArrayNode) -> int:
+    """Returns the bitset of operations that load `array`, accounting for fusion."""
+    reads = 0
+    for reader in array.readers:
+        reads |= ops[reader].runs_during
+    return reads
+
+
+def _find_last_read(ops: list[OpNode], array: ArrayNode) -> int:
+    """Returns the index of the operation after which `array` can be freed."""
+    # The highest bit is the last reader. An unread array is freed at once.
+    return max(array.defined_at, _find_reads(ops, array).bit_length() - 1)
+
+
+def _needs_copy(ops: list[OpNode], new: ArrayNode, old: ArrayNode) -> bool:
+    """Whether an operation may read the old array after the new one is written."""
+    # XLA may reorder operations. Only ancestors of `new` are certain to precede it.
+    return not new.is_argument and bool(_find_reads(ops, old) & ~new.ancestors)
+
+
+def _count_reused_bytes(
+    ops: list[OpNode], index: int, carry: list[ArrayNode | None]
+) -> int:
+    """Returns the bytes of operands that operation `index` overwrites in place."""
+    op = ops[index]
+    temporaries = filter(_is_temporary, op.inputs)
+    expiring = {array for array in temporaries if _find_last_read(ops, array) == index}
+    if carry:
+        return sum(array.num_bytes for array in expiring if array in carry)
+    if op.name not in FUSIBLE or not _is_temporary(op.outputs[0]):
+        return 0
+    num_bytes = op.outputs[0].num_bytes
+    return num_bytes if any(array.num_bytes == num_bytes for array in expiring) else 0

@@ -1,0 +1,1 @@
+"""Formats a plan as the report of `diamondc explain`. Start with `explain.py`."""

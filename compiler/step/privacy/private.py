@@ -1,0 +1,160 @@
+"""The gradient of a differentially private step (DP-SGD).
+
+    g = sum_i w_i g_i min(1, C / |g_i|) + s C z,      z standard normal
+
+Here g_i is the gradient of example i, and C the bound on its norm. A device computes g
+before it communicates anything. Beside the examples, its batch brings the weights w_i,
+which are 0 for padding, the noise scale s, and the secret key of z. `runtime/privacy/`
+chooses all three, so the step knows nothing of the privacy budget or of how examples
+are sampled.
+
+Nothing else that depends on the examples leaves the step: its loss is always 0.
+
+Cost: ZeRO reduces once per step, at every stage, and stage 3 gathers all parameters at
+once.
+
+References: M. Abadi et al., Deep Learning with Differential Privacy, arXiv 1607.00133,
+2016.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.exchange.contract import Leaves
+from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.plan import Plan
+from diamond.compiler.step.accumulation import GradientResult
+from diamond.compiler.step.model_variables import Variables, get_variables_init
+from diamond.compiler.step.privacy.example_gradients import sum_clipped_gradients
+from diamond.compiler.step.privacy.secret_noise import KEY_WORDS, sample_normal
+from diamond.compiler.step.replica_gradient import ShardedModel
+from diamond.compiler.step.task import (
+    EXAMPLE_INDICES,
+    KEYS,
+    NOISE_SCALES,
+    WEIGHTS,
+    Batch,
+    BatchShapes,
+    Mean,
+    Params,
+    Task,
+    make_zeros,
+    resize_batch,
+    split_aux,
+    trace_init,
+)
+
+
+def make_secret_shapes(plan: Plan, examples: BatchShapes) -> dict[str, Any]:
+    """Returns the shapes that a private step takes beside those of its `examples`."""
+    if plan.example_clip is None:
+        return {}
+    rows = next(iter(examples.values())).shape[0]
+    return {
+        WEIGHTS: jax.ShapeDtypeStruct((rows,), np.float32),
+        NOISE_SCALES: jax.ShapeDtypeStruct((rows,), np.float32),
+        KEYS: jax.ShapeDtypeStruct((rows, KEY_WORDS), np.uint32),
+        # The examples' indices are secret too, since a row's position depends on which
+        # other rows were drawn.
+        EXAMPLE_INDICES: jax.ShapeDtypeStruct((rows,), np.uint32),
+    }
+
+
+def _make_example_loss(task: Task) -> Callable[[Params, Variables, Batch], Any]:
+    """Returns `(params, variables, one example) -> (loss, variables)`."""
+
+    def loss(params: Params, variables: Variables, batch: Batch) -> Any:
+        if task.variables is None:
+            examples = {name: x for name, x in batch.items() if name != EXAMPLE_INDICES}
+            value = task.training_loss(params, examples)
+        else:
+            value, variables = task.variables.loss(())(params, variables, batch)
+        # The divisor of a `Mean` would be a statistic of the batch.
+        value, _ = split_aux(value)
+        return value.sum if isinstance(value, Mean) else value, variables
+
+    return loss
+
+
+def check_private_task(task: Task, shapes: BatchShapes) -> None:
+    """Raises `ValueError` unless a task can be trained one example at a time."""
+    if task.gathers_batch or task.is_joint:
+        raise ValueError(
+            "`privacy` bounds what each example adds alone, but this loss compares the "
+            "examples of a batch: use a loss that is a mean over examples"
+        )
+    example = dict(resize_batch(shapes, next(iter(shapes.values())).shape[0], 1))
+    example[EXAMPLE_INDICES] = jax.ShapeDtypeStruct((1,), np.uint32)
+    state = task.abstract_params(), trace_init(get_variables_init(task))
+    jaxpr = jax.make_jaxpr(_make_example_loss(task))(*state, example).jaxpr
+    if jaxpr.outvars[0].aval.shape:
+        raise ValueError(
+            "under `privacy`, a loss cannot add up several `diamond.Mean`, whose "
+            "divisors would tell of the batch: divide each sum by a constant"
+        )
+    _, is_used = dce_jaxpr(jaxpr, [False] + [True] * (len(jaxpr.outvars) - 1))
+    if any(is_used[-len(example) :]):
+        raise ValueError(
+            "the model keeps statistics of its examples, as batch normalization does, "
+            "and no noise of `privacy` covers them: use group or layer normalization, "
+            "or keep the statistics fixed"
+        )
+
+
+@dataclass
+class PrivateModel(ShardedModel):
+    """A replica whose devices clip each example's gradient to `max_norm`."""
+
+    max_norm: float = 1.0
+    __hash__ = ShardedModel.__hash__
+
+    def _value_and_grad(
+        self, params: Params, variables: Variables, batch: Batch
+    ) -> GradientResult:
+        examples, params = dict(batch), self._to_full(params)
+        weights, scales, keys = map(examples.pop, (WEIGHTS, NOISE_SCALES, KEYS))
+        leaves, treedef = jax.tree.flatten(params)
+        trained = [i for i, tensor in enumerate(self.tensors) if tensor.needs_gradient]
+        example_loss = _make_example_loss(self.task)
+
+        def with_trained(values: Leaves, others: Leaves) -> Params:
+            by_index = dict(enumerate(others)) | dict(zip(trained, values, strict=True))
+            return jax.tree.unflatten(treedef, by_index.values())
+
+        def loss(values: Leaves, example: Batch) -> Any:
+            # Inside a loop over the model's blocks, `sum_clipped_gradients` could not
+            # see which gradients are matrix products.
+            with configure_loop(LoopSettings(is_enabled=False)):
+                return example_loss(with_trained(values, leaves), variables, example)
+
+        values = [leaves[i] for i in trained]
+        totals = sum_clipped_gradients(
+            lambda example: jax.grad(loss, has_aux=True)(values, example)[0],
+            examples,
+            weights,
+            self.max_norm,
+            self.num_microbatches,
+        )
+        sizes = np.cumsum([x.size for x in totals])
+        noise = sample_normal(keys[0], int(sizes[-1]), jnp.result_type(*totals))
+        parts = jnp.split(noise * scales[0] * self.max_norm, sizes[:-1])
+        noisy = [
+            ((total + part.reshape(x.shape)) * self.loss_scale).astype(x.dtype)
+            for total, part, x in zip(totals, parts, values, strict=True)
+        ]
+        gradients = with_trained(noisy, make_zeros(leaves))
+        if self.zero and self.compressed is None:
+            gradients = self.zero.reduce_scatter(gradients)
+        # The variables do not depend on the examples, so a blank one advances them.
+        if self.task.variables is not None:
+            blank = make_zeros({name: x[:1] for name, x in examples.items()})
+            variables = self.task.variables.start_next_step(loss(values, blank)[1])
+        return GradientResult(
+            {"loss": jnp.zeros((), noise.dtype)}, gradients, variables
+        )

@@ -1,0 +1,1 @@
+"""Legality rules for a `replicas` block, one module for each topic."""

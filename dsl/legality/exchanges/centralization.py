@@ -1,0 +1,219 @@
+"""Legality rules for the communication topology of a replica axis.
+
+The `centralization` clause of a scheme selects all-reduce, a parameter server or
+gossip. Each supports only some consistency rules (`synchronous`, `local`, ...)
+and some numbers of *members*, the replicas along the axis.
+
+Clauses can change during a run, so checks iterate over *segments*: step ranges in which
+the relevant clauses are constant.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from diamond.dsl.legality.finding import Finding, SchemePath, join_term_names
+from diamond.dsl.legality.timeline import (
+    get_axis_size,
+    iter_nested_segments,
+    iter_phases,
+    iter_segments,
+)
+from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
+from diamond.dsl.vocabulary.consistency import Average, Local, Pipelined, Synchronous
+from diamond.dsl.vocabulary.phases import Auto
+from diamond.dsl.vocabulary.queries.traits import (
+    ADASUM_RULES,
+    GOSSIP_RULES,
+    MAJORITY_RULES,
+    SERVER_RULES,
+    Terms,
+    is_power_of_two,
+)
+from diamond.dsl.vocabulary.registry import CONSISTENCY
+from diamond.dsl.vocabulary.scheme import Scheme
+
+# Values that the arguments of `local` must have under gossip. Any other value requires
+# the global mean, which gossip never computes.
+GOSSIP_LOCAL_ARGUMENTS = {
+    "outer": Average(),
+    "state": "keep",
+    "fragments": 1,
+    "delay": 0,
+    "merge": 0.0,
+    "unsent": "reset",
+    "progress": "merge",
+    "correction": None,
+}
+
+
+class Restriction(NamedTuple):
+    """A centralization's restriction on the consistency rules or codecs of its axis.
+
+    Attributes:
+        allowed: Classes of the accepted rules or codecs.
+        setting: Source text of the restricting setting, e.g. `reduce = adasum`.
+        reason: Explanation of the restriction, for the error message.
+        subpath: Location of the setting within the clause, if it is an argument.
+        is_unbuilt: Whether the others only lack support.
+    """
+
+    allowed: Terms
+    setting: str
+    reason: str
+    subpath: SchemePath = ()
+    is_unbuilt: bool = False
+
+
+def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects consistency rules that the centralization does not support."""
+    for segment in iter_segments(scheme):
+        centralization, consistency = segment.centralization, segment.consistency
+        restriction = _find_rule_restriction(centralization.term)
+        if restriction is None or isinstance(consistency.term, Auto):
+            continue
+        if not isinstance(consistency.term, restriction.allowed):
+            path = (*centralization.path, *restriction.subpath)
+            yield Finding(
+                "D054",
+                f"`{consistency.name}` over `{segment.axis}` cannot be combined with "
+                f"`{restriction.setting}`: {restriction.reason}",
+                consistency.path,
+                expected=join_term_names(CONSISTENCY, restriction.allowed),
+                help="change either setting: `allreduce` supports "
+                f"`{consistency.name}`",
+                labels=((path, f"`{restriction.setting}` here"),),
+            )
+
+
+def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects arguments of `local` that need the mean of all replicas."""
+    for segment in iter_segments(scheme):
+        gossip, local = segment.centralization, segment.consistency
+        if not (isinstance(gossip.term, Gossip) and isinstance(local.term, Local)):
+            continue
+        for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
+            if getattr(local.term, argument) != value:
+                yield Finding(
+                    "D054",
+                    f"`{argument}` of `local` over `{local.axis}` cannot be "
+                    "combined with `gossip`: it needs the mean of all replicas, "
+                    "which gossip does not compute",
+                    (*local.path, argument),
+                    expected=f"no `{argument}`",
+                    help="remove it, or use `allreduce`",
+                    labels=(gossip.label,),
+                    is_unbuilt=True,
+                )
+
+
+def _find_rule_restriction(centralization: object) -> Restriction | None:
+    """Returns a centralization's restriction on rules, or None if it has none."""
+    match centralization:
+        case ParameterServer():
+            return Restriction(
+                SERVER_RULES,
+                "parameter_server",
+                "a server only receives gradients, and holds the only copy of the "
+                "model",
+            )
+        case Gossip():
+            reason = "neighbours average parameters, not gradients"
+            return Restriction(GOSSIP_RULES, "gossip", reason)
+        case AllReduce(reduce="adasum"):
+            return Restriction(
+                ADASUM_RULES,
+                "reduce = adasum",
+                "adasum needs gradients or parameter deltas from the same step",
+                subpath=("reduce",),
+            )
+        case AllReduce(reduce="majority"):
+            reason = "members vote on the gradients of one step"
+            return Restriction(MAJORITY_RULES, "reduce = majority", reason, ("reduce",))
+        case AllReduce(reduce) if centralization.is_robust:
+            return Restriction(
+                (Synchronous, Pipelined, Local),
+                f"reduce = {reduce}",
+                "a robust mean needs rounds, after which all replicas are equal",
+                subpath=("reduce",),
+            )
+    return None
+
+
+# Settings that pair up members, as `(argument, value)`, and why they limit the count.
+PAIRING_REASONS = {
+    ("reduce", "adasum"): "adasum combines members in pairs, then pairs of pairs",
+    ("algorithm", "tree"): "the distance between partners doubles at each level",
+    ("topology", "hypercube"): "each member has one neighbour per dimension",
+    ("topology", "pairs"): "every member needs a partner in each round",
+}
+
+
+def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
+    """Requires an even axis size for `pairs`, and a power of two for other pairings."""
+    for phase, term in iter_phases(scheme, AllReduce, Gossip):
+        size = get_axis_size(scheme, phase.axis)
+        # A power of two suits every pairing. That includes 1, because a lone member
+        # needs no partner.
+        if is_power_of_two(size):
+            continue
+        for (argument, value), reason in PAIRING_REASONS.items():
+            if getattr(term, argument, None) != value:
+                continue
+            if value != "pairs":
+                expected = f"a power of two, such as {2 ** size.bit_length()} members"
+            elif size % 2:
+                expected = f"an even number, such as {size + 1} members"
+            else:
+                continue
+            yield Finding(
+                "D057",
+                f"`{argument} = {value}` over `{phase.axis}` does not support {size} "
+                f"members: {reason}",
+                (*phase.path, argument),
+                expected=expected,
+                help=f"change the size of `{phase.axis}`, or use another `{argument}`",
+                labels=((("mesh", phase.axis), f"{size} members"),),
+            )
+
+
+def check_server_counts(scheme: Scheme) -> Iterator[Finding]:
+    """Checks a parameter server's `shards` and `backup` against the axis size."""
+    for phase, server in iter_phases(scheme, ParameterServer):
+        size = get_axis_size(scheme, phase.axis)
+        limits = (
+            ("shards", server.shards, size, "a member owns at most one shard"),
+            ("backup", server.backup, size - 1, "at least one member must be on time"),
+        )
+        for argument, count, limit, reason in limits:
+            if count is not None and count > limit:
+                yield Finding(
+                    "D057",
+                    f"`{argument} = {count}` is too large for the {size} members over "
+                    f"`{phase.axis}`",
+                    (*phase.path, argument),
+                    expected=f"at most {limit}",
+                    help=reason,
+                    labels=((("mesh", phase.axis), f"{size} members"),),
+                )
+
+
+def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects gradient averaging on an axis outside a parameter server.
+
+    Gradients are reduced from the innermost axis outwards, and the server consumes them
+    in its optimizer update before an outer axis could average them.
+    """
+    for outer, inner in iter_nested_segments(scheme):
+        server = inner.centralization
+        if isinstance(server.term, ParameterServer) and outer.exchanges_gradients:
+            yield Finding(
+                "D081",
+                f"`{outer.axis}` exchanges gradients, but the inner axis "
+                f"`{inner.axis}` has a parameter server, which applies them "
+                "immediately",
+                outer.consistency.path,
+                expected=f"`{outer.axis}` to exchange parameters, as `local` does",
+                help="swap the two axes in `mesh`, or use `allreduce` on the inner "
+                "axis",
+                labels=((server.path, f"`{inner.axis}` has a server here"),),
+            )

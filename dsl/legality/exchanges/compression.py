@@ -1,0 +1,294 @@
+"""Legality rules for gradient and parameter compression.
+
+A *codec* such as `int8` or `topk` compresses the values that replicas exchange, or the
+gradients that ZeRO reduce-scatters. Compatibility mostly follows from two traits:
+*blockwise* codecs encode each block of values independently, and *additive* codecs
+produce payloads that can be summed without decoding. "Feedback" is error feedback,
+which adds the previous compression error to the next message.
+"""
+
+from collections.abc import Iterator
+
+from diamond.dsl.legality.exchanges.centralization import Restriction
+from diamond.dsl.legality.finding import (
+    Finding,
+    join_term_names,
+    label_size,
+    warn_no_effect,
+)
+from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
+from diamond.dsl.vocabulary.base.arguments import find_field
+from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
+from diamond.dsl.vocabulary.compression import (
+    Dgc,
+    NoCompression,
+    OneBit,
+    RandomK,
+    Sign,
+    Ternary,
+    TileTopK,
+    TopK,
+)
+from diamond.dsl.vocabulary.consistency import Synchronous
+from diamond.dsl.vocabulary.phases import Auto
+from diamond.dsl.vocabulary.queries.traits import (
+    ADDITIVE_CODECS,
+    BLOCKWISE_CODECS,
+    GOSSIP_CODECS,
+    GRADIENT_ONLY_CODECS,
+    GRADIENT_RULES,
+)
+from diamond.dsl.vocabulary.registry import COMPRESSION
+from diamond.dsl.vocabulary.scheme import Scheme
+
+# Explanations for rejecting a codec, or its error feedback, under gossip or a vote.
+NEEDS_FEEDBACK = (
+    "a biased codec needs feedback, which under gossip requires a copy of each "
+    "neighbour's parameters on every member (CHOCO-SGD)"
+)
+NEEDS_ALL_MEMBERS = (
+    "its encoding must be shared by all members, but each member only communicates "
+    "with its neighbours"
+)
+NEEDS_COPIES = "it requires a copy of each neighbour's parameters on every member"
+VOTES_LACK_MAGNITUDE = "the error of a vote has no magnitude"
+
+
+def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects codecs, or error feedback, that the centralization cannot reduce."""
+    for segment in iter_segments(scheme, "centralization", "compression"):
+        centralization, codec = segment.centralization, segment.compression
+        restriction = _find_codec_restriction(centralization.term, codec.term)
+        if restriction is None or isinstance(codec.term, Auto):
+            continue
+        is_gossip = isinstance(centralization.term, Gossip)
+        if not isinstance(codec.term, restriction.allowed):
+            expected = join_term_names(COMPRESSION, restriction.allowed)
+            advice = "change either setting"
+            if _is_majority_vote(centralization.term):
+                expected = "`compression = sign(feedback = false)`"
+            if is_gossip:
+                advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
+            setting_path = (*centralization.path, *restriction.subpath)
+            yield Finding(
+                "D055",
+                f"`{codec.name}` over `{codec.axis}` cannot be combined with "
+                f"`{restriction.setting}`: {restriction.reason}",
+                codec.path,
+                expected=expected,
+                help=f"{advice}: plain `allreduce` supports `{codec.name}`",
+                labels=((setting_path, f"`{restriction.setting}` here"),),
+                is_unbuilt=restriction.is_unbuilt,
+            )
+        elif get_feedback(codec.term) and _forbids_feedback(centralization.term):
+            reason = NEEDS_COPIES if is_gossip else VOTES_LACK_MAGNITUDE
+            yield Finding(
+                "D084",
+                f"`{codec.name}` over `{codec.axis}` cannot use error feedback with "
+                f"`{restriction.setting}`: {reason}",
+                (*codec.path, "feedback"),
+                expected="`feedback = false`",
+                help=f"write `{codec.name}(feedback = false)`",
+                labels=((centralization.path, f"`{restriction.setting}` here"),),
+                is_unbuilt=is_gossip,
+            )
+
+
+def get_feedback(codec: object) -> bool | None:
+    """Returns the `feedback` argument of a codec, or None if the codec takes none."""
+    return getattr(codec, "feedback", None)
+
+
+def _forbids_feedback(centralization: object) -> bool:
+    """Whether the axis uses gossip or a majority vote, which rule out feedback."""
+    return isinstance(centralization, Gossip) or _is_majority_vote(centralization)
+
+
+def _is_majority_vote(centralization: object) -> bool:
+    return isinstance(centralization, AllReduce) and centralization.reduce == "majority"
+
+
+def _find_codec_restriction(
+    centralization: object, codec: object
+) -> Restriction | None:
+    """Returns a centralization's restriction on codecs, or None if it has none.
+
+    `codec` only selects the wording of the explanation.
+    """
+    match centralization:
+        case ParameterServer():
+            return Restriction(
+                (NoCompression, *BLOCKWISE_CODECS),
+                "parameter_server",
+                "the server decodes each member's message separately before averaging",
+                is_unbuilt=True,
+            )
+        case Gossip():
+            is_shared = isinstance(codec, (*ADDITIVE_CODECS, Ternary))
+            reason = NEEDS_ALL_MEMBERS if is_shared else NEEDS_FEEDBACK
+            return Restriction(
+                GOSSIP_CODECS, "gossip", reason, is_unbuilt=not is_shared
+            )
+        case AllReduce(reduce="adasum"):
+            reason = (
+                "adasum needs exact contributions, to compute the angles between them"
+            )
+            return Restriction((NoCompression,), "reduce = adasum", reason, ("reduce",))
+        case AllReduce(reduce="majority"):
+            reason = "members vote with signs"
+            return Restriction((Sign,), "reduce = majority", reason, ("reduce",))
+        case AllReduce(algorithm="ring" | "tree" as algorithm):
+            reason = "each hop sums messages, which this encoding does not allow"
+            return Restriction(
+                ADDITIVE_CODECS, f"algorithm = {algorithm}", reason, ("algorithm",)
+            )
+    return None
+
+
+def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects momentum-based codecs under rules that do not exchange gradients.
+
+    1-bit Adam is stricter still and requires fully synchronous training.
+    """
+    for segment in iter_segments(scheme, "consistency", "compression"):
+        consistency, codec = segment.consistency, segment.compression
+        if isinstance(consistency.term, Auto):
+            continue
+        if isinstance(codec.term, OneBit) and not isinstance(
+            consistency.term, Synchronous
+        ):
+            expected = "`synchronous`"
+            reason = (
+                "it compresses Adam's momentum, which must be equal on all replicas"
+            )
+        elif isinstance(codec.term, GRADIENT_ONLY_CODECS) and not isinstance(
+            consistency.term, GRADIENT_RULES
+        ):
+            expected = "a rule that exchanges gradients"
+            reason = "it applies momentum to gradients, not to parameter deltas"
+        else:
+            continue
+        yield Finding(
+            "D056",
+            f"`{codec.name}` over `{codec.axis}` cannot be combined with "
+            f"`{consistency.name}`: {reason}",
+            codec.path,
+            expected=expected,
+            help=f"use `sign` or another codec that supports `{consistency.name}`",
+            labels=(consistency.label,),
+        )
+
+
+def check_feedback(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if error feedback is disabled on a biased codec.
+
+    `randomk` is exempt because it is unbiased without feedback. Gossip and majority
+    votes are exempt because they require feedback to be off, and so does `unsent =
+    keep`, under which the parameters themselves hold what was not sent.
+    """
+    codecs = [
+        segment.compression
+        for segment in iter_segments(
+            scheme, "centralization", "consistency", "compression"
+        )
+        if not _forbids_feedback(segment.centralization.term)
+        and getattr(segment.consistency.term, "unsent", None) != "keep"
+    ]
+    codecs += [
+        codec
+        for _, codec in iter_zero_codecs(scheme)
+        if isinstance(codec.term, BLOCKWISE_CODECS)
+    ]
+    for codec in codecs:
+        # The vocabulary marks a codec as biased by defaulting `feedback` to true.
+        field = find_field(type(codec.term), "feedback")
+        is_biased = field is not None and field.default is True
+        if get_feedback(codec.term) or not is_biased or isinstance(codec.term, RandomK):
+            continue
+        yield Finding(
+            "D061",
+            f"`{codec.name}` over `{codec.axis}` has no feedback, so its "
+            "rounding errors are lost at every exchange",
+            (*codec.path, "feedback"),
+            expected="`feedback = true`, the default",
+            help="without feedback, training may stall at a higher loss",
+            severity="warning",
+        )
+
+
+def _explain_zero_conflict(codec: object) -> str:
+    """Returns the reason why a codec that is not blockwise cannot encode shards."""
+    if isinstance(codec, OneBit):
+        return "it compresses Adam's momentum, of which each member only has a shard"
+    if isinstance(codec, Ternary):
+        return "all members must share its scale"
+    if isinstance(codec, TopK | Dgc):
+        return "it selects the largest values of each full tensor"
+    if isinstance(codec, TileTopK):
+        return "it encodes the tiles of a full tensor together"
+    if isinstance(codec, ADDITIVE_CODECS):
+        return "all members must share its encoding, to sum full tensors"
+    return "it encodes full tensors"
+
+
+def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a blockwise codec under ZeRO.
+
+    A reduce-scatter sends a different slice of the gradient to each device, so every
+    slice must be decodable in isolation.
+    """
+    for axis, codec in iter_zero_codecs(scheme):
+        if isinstance(codec.term, BLOCKWISE_CODECS):
+            continue
+        yield Finding(
+            "D120",
+            f"`{codec.name}` cannot be combined with `zero` over `{axis.name}`: "
+            "each member sends a separate gradient shard to each owner, but "
+            f"{_explain_zero_conflict(codec.term)}",
+            codec.path,
+            expected=join_term_names(COMPRESSION, BLOCKWISE_CODECS),
+            help="use one of these, which encode each block of values separately, or "
+            f"`{codec.name}` over a replica axis",
+            labels=(
+                (("parallelism", axis.name), "gradients are scattered over this axis"),
+            ),
+            is_unbuilt=True,
+        )
+
+
+def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
+    """Warns of a codec under `zero` over an axis of size 1."""
+    for axis, codec in iter_zero_codecs(scheme):
+        if axis.size == 1:
+            yield warn_no_effect(
+                f"`compression` of `zero` over `{axis.name}` has no effect: nothing "
+                "is sent over an axis of size 1",
+                codec.path,
+                "an axis of several devices, or no `compression`",
+                ((("mesh", axis.name), "its size"),),
+            )
+
+
+def check_zero_codec_coverage(
+    scheme: Scheme, num_encoded_tensors: int
+) -> Iterator[Finding]:
+    """Rejects a ZeRO codec that would compress no tensor of the model.
+
+    The compiler calls this check once the parameter shapes are known.
+
+    Args:
+        scheme: Scheme whose `zero` strategy may have a codec.
+        num_encoded_tensors: Number of tensors that are neither excluded nor too small.
+    """
+    for axis, codec in iter_zero_codecs(scheme):
+        if num_encoded_tensors == 0 and axis.size > 1:
+            yield Finding(
+                "D122",
+                f"`{codec.name}` of `zero` over `{axis.name}` compresses no tensor of "
+                "the model: each is excluded, or too small for a block on each of "
+                f"{axis.size} devices",
+                codec.path,
+                expected="smaller blocks, or no `compression`",
+                help="use smaller blocks, or remove `compression`",
+                labels=(label_size(axis),),
+            )

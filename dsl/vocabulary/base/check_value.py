@@ -1,0 +1,143 @@
+"""Turns an argument's declared constraints into diagnostics and descriptions.
+
+A `Field` declares an argument's types, range, unit and choices. The checker uses
+`check_value` to reject scalars that violate the declaration. `describe_expected`
+renders the declaration for error messages and the generated language reference.
+"""
+
+from collections.abc import Iterator
+
+from diamond.dsl.diagnostics.diagnostic import Diagnostic
+from diamond.dsl.diagnostics.wording import did_you_mean, join_words
+from diamond.dsl.vocabulary.base import units
+from diamond.dsl.vocabulary.base.arguments import Field
+from diamond.dsl.vocabulary.base.constraints import (
+    ArgumentSpec,
+    find_violation,
+    format_number,
+)
+
+# Every family of terms that an argument accepts as a list needs an example here.
+LIST_EXAMPLES = {
+    "metric": "`[f1, auroc]`",
+    "augmentation": "`[flip, crop(pad = 4)]`",
+    "condition": "`[within(column = age, minimum = 18)]`",
+    "transform": "`[log(column = crp), interaction(columns = [arm, sex])]`",
+    "summary": "`[describe(by = arm)]`",
+    "order": "`[order(column = arm, values = [placebo, drug])]`",
+    "group": '`[group(paths = ["head/*"], rate = 10)]`',
+    "compression": "`[int8, int4]`",
+}
+
+
+def check_value(
+    value: int | float | str, field: Field, subject: str
+) -> Diagnostic | None:
+    """Checks a scalar against an argument's range or choices.
+
+    Args:
+        value: A value whose type has already been checked.
+        field: The argument's declaration.
+        subject: The argument's description at the start of the message.
+
+    Returns:
+        A diagnostic without a span, or None if the value is valid.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Local
+        >>> from diamond.dsl.vocabulary.base.arguments import find_field
+        >>> check_value(0, find_field(Local, "every"), "`every` of `local`").message
+        '`every` of `local` must be at least 1, not 0'
+    """
+    violation = find_violation(value, field.spec)
+    if violation is None:
+        return None
+    expected = describe_expected(field)
+    if not isinstance(value, str):
+        return Diagnostic("D028", f"{subject} {violation}", expected=expected)
+    # The `expected` line already lists the choices, so the message omits them.
+    reason = f"cannot be `{value}`" if field.spec.choices else violation
+    suggestion = did_you_mean(value, field.spec.choices)
+    return Diagnostic("D029", f"{subject} {reason}", expected=expected, help=suggestion)
+
+
+def deprecate_value(error: Diagnostic) -> Diagnostic:
+    """Turns an error of `check_value` into the warning for a value that still loads."""
+    return Diagnostic(
+        "D181",
+        error.message.replace(" must be ", " should be ", 1),
+        help=f"values outside the range are deprecated: use {error.expected}",
+        severity="warning",
+    )
+
+
+def describe_expected(field: Field) -> str:
+    """Describes the valid values of an argument, for the `expected` line.
+
+    Example:
+        >>> from diamond.dsl.vocabulary.base.arguments import find_field
+        >>> from diamond.dsl.vocabulary import Local
+        >>> describe_expected(find_field(Local, "every"))
+        'a whole number of steps, at least 1'
+    """
+    spec = field.spec
+    if field.item_field:
+        return _describe_list(field, field.item_field)
+    if spec.allowed_numbers:
+        return join_words(str(number) for number in spec.allowed_numbers)
+    if spec.choices:
+        return join_words(spec.choices)
+    if spec.unit == "price":
+        return units.QUANTITIES["price"].description
+    if spec.is_identifier:
+        return "a name, without quotes"
+    if bool in field.scalar_types:
+        return "`true` or `false`"
+    string_phrase = "a string in quotes"
+    if spec.allows_bare_name:
+        string_phrase = f"a name, or {string_phrase}"
+    if field.scalar_types == (str,):
+        return string_phrase
+    # All remaining arguments are numeric, though a few also accept a string.
+    number_phrase = "a number" if float in field.scalar_types else "a whole number"
+    if spec.unit == "steps":
+        number_phrase += " of steps or epochs" if spec.allows_epochs else " of steps"
+    elif spec.unit is not None:
+        number_phrase = units.QUANTITIES[spec.unit].description
+    phrases = [number_phrase, *_describe_limits(spec)]
+    if str in field.scalar_types:
+        phrases.append(f"or {string_phrase}")
+    return ", ".join(phrases)
+
+
+def _describe_list(field: Field, item_field: Field) -> str:
+    """Describes an argument that takes a list, with an example."""
+    spec = field.spec
+    if spec.family:
+        return f"a list of {spec.family}s, such as {LIST_EXAMPLES[spec.family]}"
+    if field.scalar_types:
+        return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
+    if spec.unit == "steps":
+        return "a list of numbers of steps, such as `[8, 16]`"
+    if int in item_field.scalar_types:
+        return "a list of whole numbers, such as `[32, 32]`"
+    if float in item_field.scalar_types:
+        return "a list of numbers, such as `[1, 2.5]`"
+    return 'a list of strings, such as `["*norm*", "head/*"]`'
+
+
+def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:
+    """Yields a phrase for each numeric constraint, lower bounds first."""
+    low, high = spec.minimum, spec.maximum
+    if low is not None and high is not None:
+        yield f"from {format_number(low)} to {format_number(high)}"
+    elif low is not None:
+        yield f"at least {format_number(low)}"
+    if spec.exclusive_minimum is not None:
+        yield f"above {format_number(spec.exclusive_minimum)}"
+    if spec.exclusive_maximum is not None:
+        yield f"below {format_number(spec.exclusive_maximum)}"
+    if high is not None and low is None:
+        yield f"at most {format_number(high)}"
+    if spec.multiple_of is not None:
+        yield f"a multiple of {spec.multiple_of}"

@@ -1,0 +1,43 @@
+"""`model imported`, and the files of the folder that `diamondc import` writes."""
+
+from diamond.dsl.records import record
+from diamond.dsl.vocabulary.base.arguments import Term, arg
+
+GRAPH_FILE = "graph.json"
+PREPROCESSING_FILE = "preprocessing.json"
+REQUIRED_FILES = (GRAPH_FILE, PREPROCESSING_FILE, "model.safetensors")
+LIBRARY_FILES = (
+    "chat_template.jinja",
+    "config.json",
+    "generation_config.json",
+    "preprocessor_config.json",
+    "special_tokens_map.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+)
+# No other file of a folder is read, kept or sent.
+MAX_FILE_BYTES = dict.fromkeys((GRAPH_FILE, PREPROCESSING_FILE, *LIBRARY_FILES), 2**26)
+MAX_FILE_BYTES["model.safetensors"] = 2**40
+KEPT_FOLDER = "imported"  # in a run directory, with all files but the weights
+
+
+@record
+class Imported(Term):
+    """A pretrained PyTorch model that `diamondc import` has turned into a graph.
+
+    The folder lies inside the scheme's directory. It has the operators in `graph.json`,
+    the weights in `model.safetensors`, `preprocessing.json`, and the library's
+    tokenizer and config files. Its digest is the SHA-256 of what `sha256sum` prints for
+    these files, sorted by name. Only the weights may be a symbolic link. A run does not
+    resume once any of these files has changed.
+
+    A graph has no loops and is limited in size, but it can still ask for more memory or
+    time than a host has.
+    """
+
+    folder: str = arg("the directory that the import wrote, relative to the scheme")
+
+
+def get_folder(model: object) -> str | None:
+    """Returns the folder of an imported model, or None for any other."""
+    return model.folder if isinstance(model, Imported) else None

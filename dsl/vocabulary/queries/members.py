@@ -1,0 +1,142 @@
+"""Queries and rewrites a scheme whose outermost replicas run as separate processes.
+
+Under `diamondc launch --engine actors`, each member (one position along the outermost
+mesh axis, with its model replica) trains at its own pace and may be late or absent. The
+compiler and the runtime use these helpers to choose a coordination protocol, and to
+derive the scheme (the training configuration) for the members that are present.
+"""
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import (
+    Asynchronous,
+    Hogwild,
+    StaleSynchronous,
+    Synchronous,
+)
+from diamond.dsl.vocabulary.parallelism import Zero
+from diamond.dsl.vocabulary.phases import Scheduled, list_phases
+from diamond.dsl.vocabulary.queries.traits import BLOCKWISE_CODECS
+from diamond.dsl.vocabulary.redundancy import Coded, Quorum
+from diamond.dsl.vocabulary.registry import term_name
+from diamond.dsl.vocabulary.scheme import Replicas, Scheme
+
+# Rules under which the server applies each gradient on arrival, without averaging.
+STALE_RULES = (Asynchronous, StaleSynchronous, Hogwild)
+
+
+def find_outer_replicas(scheme: Scheme) -> Replicas:
+    """Returns the `replicas` block of the outermost mesh axis, which must have one."""
+    [replicas] = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    return replicas
+
+
+def replace_outer_replicas(scheme: Scheme, replicas: Replicas) -> Scheme:
+    """Returns `scheme` with `replicas` replacing the block for the same axis."""
+    blocks = (replicas if r.axis == replicas.axis else r for r in scheme.replicas)
+    return replace(scheme, replicas=tuple(blocks))
+
+
+def needs_server(replicas: Replicas) -> bool:
+    """Whether members push gradients to a server rather than exchange in rounds.
+
+    A server is needed if any scheduled phase requires one.
+
+    Example:
+        >>> needs_server(Replicas("site", consistency=Asynchronous()))
+        True
+    """
+    if isinstance(replicas.redundancy, Coded):
+        return True
+    phases = (*list_phases(replicas.consistency), *list_phases(replicas.centralization))
+    server_terms = (*STALE_RULES, ParameterServer)
+    return any(isinstance(phase.value, server_terms) for phase in phases)
+
+
+def count_witnesses(scheme: Scheme) -> int:
+    """Returns how many members must report a state or a model for it to be trusted.
+
+    That is one, or under a robust mean enough to outvote the faulty members.
+    """
+    blocks = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    terms = [p.value for block in blocks for p in list_phases(block.centralization)]
+    faulty = [x.faulty for x in terms if isinstance(x, AllReduce) and x.is_robust]
+    return 2 * max(faulty, default=0) + 1
+
+
+def count_batch_shards(scheme: Scheme) -> int:
+    """Returns the number of distinct shards of a global batch across the members."""
+    redundancy = find_outer_replicas(scheme).redundancy
+    # With gradient coding, all members of a group process the same examples.
+    group_size = redundancy.stragglers + 1 if isinstance(redundancy, Coded) else 1
+    return scheme.mesh[0].size // group_size
+
+
+def count_member_devices(scheme: Scheme) -> int:
+    """Returns the devices of one member: those of all axes inside the outermost."""
+    return math.prod(axis.size for axis in scheme.mesh[1:])
+
+
+def resize_members(scheme: Scheme, num_members: int) -> Scheme:
+    """Resizes the outermost axis, keeping the per-member batch size.
+
+    The global batch size is rescaled, and a quorum is capped at `num_members`.
+    """
+    outermost, *inner_axes = scheme.mesh
+    replicas = find_outer_replicas(scheme)
+    redundancy = replicas.redundancy
+    if isinstance(redundancy, Quorum) and redundancy.members > num_members:
+        quorum = replace(redundancy, members=num_members)
+        scheme = replace_outer_replicas(scheme, replace(replicas, redundancy=quorum))
+    # User-defined data may have no `batch` setting.
+    data: Any = scheme.data
+    if hasattr(data, "batch"):
+        data = replace(data, batch=data.batch // outermost.size * num_members)
+    mesh = (replace(outermost, size=num_members), *inner_axes)
+    return replace(scheme, mesh=mesh, data=data)
+
+
+def find_server_problems(scheme: Scheme) -> Iterator[str]:
+    """Yields what the server of a scheme that `needs_server` does not support."""
+    outer = find_outer_replicas(scheme)
+    clauses = (outer.centralization, outer.consistency, outer.compression)
+    centralization, consistency, compression = clauses
+    server = f"the parameter server of `{outer.axis}`"
+    if any(isinstance(clause, Scheduled) for clause in clauses):
+        yield f"{server} does not support schedules; use a single term per clause"
+        return
+    if not isinstance(consistency, (Synchronous, *STALE_RULES)):
+        yield f"`{term_name(consistency)}` exchanges in rounds; use it with `allreduce`"
+    if not isinstance(compression, (NoCompression, *BLOCKWISE_CODECS)):
+        yield (
+            f"{server} cannot decode `{term_name(compression)}` from a single member; "
+            "use a blockwise codec, such as `int8`"
+        )
+    has_backup = isinstance(centralization, ParameterServer) and centralization.backup
+    if has_backup and isinstance(consistency, STALE_RULES):
+        yield f"{server} never waits under `{term_name(consistency)}`; remove `backup`"
+    # Members have no optimizer and only compute gradients, so the axes inside a member
+    # must reduce gradients synchronously and without compression.
+    for name in _find_inexact_inner_axes(scheme):
+        yield (
+            f"{server} requires each member's exact gradient; remove the "
+            f"consistency, centralization and compression settings of `{name}`"
+        )
+
+
+def _find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
+    """Yields the axes inside a member that do not compute the exact mean gradient."""
+    exact_clauses = (AllReduce(), Synchronous(), NoCompression())
+    for block in scheme.replicas:
+        clauses = (block.centralization, block.consistency, block.compression)
+        if block.axis != scheme.mesh[0].name and clauses != exact_clauses:
+            yield block.axis
+    for parallel in scheme.parallelism:
+        strategy = parallel.strategy
+        if isinstance(strategy, Zero) and strategy.compression != NoCompression():
+            yield parallel.axis

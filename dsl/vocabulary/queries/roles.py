@@ -1,0 +1,212 @@
+"""Tells what the axes of a scheme's mesh stand for: strategies, sites and parties.
+
+A *site* is one index along the outermost replica axis, and may have rows of its own. A
+*party* is one index along the axis of `features`, and may have columns of its own.
+These facts hold for any scheme, whether or not it is legal.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
+from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.parallelism import Ensemble, Features, Population
+from diamond.dsl.vocabulary.partition import Files, Partition
+from diamond.dsl.vocabulary.phases import Phase, list_phases
+from diamond.dsl.vocabulary.queries.traits import (
+    LOOSE_RULES,
+    is_streaming,
+    list_periods,
+)
+from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.training import Call
+
+TermT = TypeVar("TermT")
+
+# Placeholders in file names, replaced by the index of the site or party.
+SITE = "{site}"
+PARTY = "{party}"
+
+
+def iter_strategies(
+    scheme: Scheme, *classes: type[TermT]
+) -> Iterator[tuple[Axis, TermT]]:
+    """Yields `(axis, strategy)` for each strategy that is one of `classes`."""
+    axes = {axis.name: axis for axis in scheme.mesh}
+    for parallel in scheme.parallelism:
+        if isinstance(parallel.strategy, classes) and parallel.axis in axes:
+            yield axes[parallel.axis], parallel.strategy
+
+
+def iter_active_strategies(
+    scheme: Scheme, *classes: type[TermT]
+) -> Iterator[tuple[Axis, TermT]]:
+    """Like `iter_strategies`, but skips axes of size 1."""
+    strategies = iter_strategies(scheme, *classes)
+    return ((axis, strategy) for axis, strategy in strategies if axis.size > 1)
+
+
+def has_ensemble(scheme: Scheme) -> bool:
+    """Whether the scheme has an ensemble, even if over an undeclared axis."""
+    return any(isinstance(block.strategy, Ensemble) for block in scheme.parallelism)
+
+
+def has_population(scheme: Scheme) -> bool:
+    """Whether the scheme has a population, even if over an undeclared axis."""
+    return any(isinstance(block.strategy, Population) for block in scheme.parallelism)
+
+
+def find_site_axis(scheme: Scheme) -> Axis | None:
+    """Returns the outermost replica axis.
+
+    Returns None if there are no replicas, or if the scheme trains an ensemble or a
+    population, whose models are never averaged.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Replicas
+        >>> mesh = (Axis("site", 4), Axis("host", 2))
+        >>> replicas = (Replicas("host"), Replicas("site"))
+        >>> find_site_axis(Scheme("a", mesh=mesh, replicas=replicas)).name
+        'site'
+    """
+    if has_ensemble(scheme) or has_population(scheme):
+        return None
+    names = {replicas.axis for replicas in scheme.replicas}
+    return next((axis for axis in scheme.mesh if axis.name in names), None)
+
+
+def count_sites(scheme: Scheme) -> int:
+    """Returns the number of sites, which is 1 if there is no site axis."""
+    axis = find_site_axis(scheme)
+    return axis.size if axis else 1
+
+
+def is_masked(scheme: Scheme) -> bool:
+    """Returns whether the sites mask their sums, which is then so at every step."""
+    return any(
+        isinstance(phase.value, AllReduce) and phase.value.masked
+        for block in scheme.replicas
+        for phase in list_phases(block.centralization)
+    )
+
+
+def replicas_agree_after(
+    scheme: Scheme, num_steps: int, course: tuple[tuple[int, int], ...] = ()
+) -> bool:
+    """Returns whether all sites would evaluate the same model after `num_steps`.
+
+    That model is the parameters or their running average, and the batch statistics.
+    Equality by coincidence, as after gossip over a complete graph, does not count.
+    Without a `course` of `(first step, period)`, an adaptive period is its longest.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Replicas
+        >>> replicas = (Replicas("site", consistency=Local(every=50)),)
+        >>> scheme = Scheme("a", mesh=(Axis("site", 2),), replicas=replicas)
+        >>> replicas_agree_after(scheme, 100), replicas_agree_after(scheme, 101)
+        (True, False)
+    """
+    axis = find_site_axis(scheme)
+    if axis is None or axis.size == 1:
+        return True
+    block = next(block for block in scheme.replicas if block.axis == axis.name)
+    for topology in list_phases(block.centralization):
+        if topology.start < num_steps and isinstance(topology.value, Gossip):
+            return False
+    for phase in list_phases(block.consistency):
+        rule = phase.value
+        if phase.start >= num_steps or not isinstance(rule, LOOSE_RULES):
+            continue
+        if not isinstance(rule, Local) or is_streaming(rule):
+            return False
+        period = list_periods(rule)[-1]
+        # A running average remembers the steps between two exchanges.
+        if scheme.train.average is not None and period > 1:
+            return False
+        if rule.adaptive:
+            period = next((p for s, p in course[::-1] if s < num_steps), period)
+        if (min(phase.stop or num_steps, num_steps) - phase.start) % period:
+            return False
+    return True
+
+
+def find_adaptive_period(scheme: Scheme) -> tuple[str, Phase[Any]] | None:
+    """Returns the axis and the phase of the `local` whose period adapts, if any."""
+    for block in scheme.replicas:
+        for phase in list_phases(block.consistency):
+            if isinstance(phase.value, Local) and phase.value.adaptive is not None:
+                return block.axis, phase
+    return None
+
+
+def find_rate_schedule(scheme: Scheme) -> Call | None:
+    """Returns the schedule of the learning rate, or None if it is a number."""
+    arguments = dict(scheme.train.optimizer.arguments)
+    rate = arguments.get("lr", arguments.get("learning_rate"))
+    return rate if isinstance(rate, Call) else None
+
+
+def get_partition(scheme: Scheme) -> Partition | None:
+    """Returns the partition of the data, or None if it has or supports none."""
+    partition = getattr(scheme.data, "partition", None)  # A plugin may use the name.
+    return partition if isinstance(partition, Partition) else None
+
+
+def has_private_files(scheme: Scheme) -> bool:
+    """Returns whether each site or party has files that no other one opens."""
+    has_parties = isinstance(scheme.data, Table) and scheme.data.key is not None
+    return has_parties or isinstance(get_partition(scheme), Files)
+
+
+def find_inter_site_axis(scheme: Scheme) -> Axis | None:
+    """Returns the outermost mesh axis larger than 1, or None on a single device.
+
+    Example:
+        >>> find_inter_site_axis(Scheme("a", mesh=(Axis("a", 1), Axis("b", 2)))).name
+        'b'
+    """
+    return next((axis for axis in scheme.mesh if axis.size > 1), None)
+
+
+def find_party_axis(scheme: Scheme) -> Axis | None:
+    """Returns the mesh axis with the `features` strategy, or None.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Parallel
+        >>> mesh, split = (Axis("party", 2),), (Parallel(Features(), "party"),)
+        >>> find_party_axis(Scheme("a", mesh=mesh, parallelism=split)).name
+        'party'
+    """
+    return next((axis for axis, _ in iter_strategies(scheme, Features)), None)
+
+
+def list_shared_columns(table: Table) -> dict[str, str]:
+    """Returns the columns that every party must have, as `{role: column name}`.
+
+    Each party computes the loss and has to select the same held-out rows.
+
+    Example:
+        >>> list_shared_columns(Table(files="party{party}.csv", target="sick"))
+        {'target': 'sick'}
+    """
+    columns = {
+        "target": table.target,
+        "weight": table.weight,
+        "group": table.group,
+        "time": table.time,
+    }
+    return {role: name for role, name in columns.items() if name is not None}
+
+
+def unset_may_differ(data: object) -> object:
+    """Returns a data term without the setting that has no effect on its examples."""
+    return replace(data, may_differ=()) if isinstance(data, Table) else data
+
+
+def list_cohort_settings(table: Table) -> list[str]:
+    """Returns the settings in use that choose rows, order levels or give events."""
+    names = "where", "levels", "event", "event_class", "offset", "exposure", "fold"
+    used = [name for name in names if getattr(table, name) != getattr(Table, name)]
+    return used + ["missing"] * (table.missing == "drop")

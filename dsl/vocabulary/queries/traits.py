@@ -1,0 +1,131 @@
+"""Classifies consistency rules and codecs by capability.
+
+The replicas along a mesh axis are configured by a centralization (the communication
+topology), a consistency rule (when to exchange) and a codec. The legality checks,
+the compiler and the reference engine use the tuples below with `isinstance`. Most are
+derived from the flags in `tables` (see `entries`), so they include new algorithms
+automatically. An axis is "loose" if its replicas may differ after a step.
+"""
+
+from diamond.dsl.vocabulary.centralization import Gossip
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import Consistency, Local, Synchronous
+from diamond.dsl.vocabulary.registry import COMPRESSION, CONSISTENCY
+
+Terms = tuple[type, ...]
+GRADIENT_RULES: Terms = tuple(
+    row.term for row in CONSISTENCY if row.exchanges == "gradients"
+)
+LOOSE_RULES: Terms = tuple(row.term for row in CONSISTENCY if row.is_loose)
+VERSIONED_RULES: Terms = tuple(
+    row.term for row in CONSISTENCY if row.reads_stale_params
+)
+# Loose rules whose replicas never become identical again, unlike with `Local`.
+DIVERGING_RULES: Terms = tuple(rule for rule in LOOSE_RULES if rule is not Local)
+
+BLOCKWISE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_blockwise)
+VECTOR_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.encodes_vectors)
+ADDITIVE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_additive)
+SHARED_STATE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.shares_state)
+# Gossip does not support error feedback.
+GOSSIP_CODECS: Terms = (
+    NoCompression,
+    *(row.term for row in COMPRESSION if row.is_blockwise and not row.needs_feedback),
+)
+GRADIENT_ONLY_CODECS: Terms = tuple(
+    row.term for row in COMPRESSION if row.needs_gradients
+)
+
+# The rules that each topology or reduction can be combined with.
+SERVER_RULES: Terms = tuple(rule for rule in GRADIENT_RULES if rule not in LOOSE_RULES)
+GOSSIP_RULES: Terms = (Synchronous, Local)
+ADASUM_RULES: Terms = (Synchronous, Local)
+MAJORITY_RULES: Terms = (Synchronous,)
+
+# For messages; see `find_streaming_argument`.
+STREAMING_ARGUMENTS = "`fragments`, `delay`, `merge` and `unsent`"
+
+
+def exchanges_gradients(centralization: object, consistency: object) -> bool:
+    """Whether an axis exchanges gradients, not parameters.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import AllReduce
+        >>> exchanges_gradients(AllReduce(), Synchronous())
+        True
+        >>> exchanges_gradients(Gossip(), Synchronous())
+        False
+    """
+    is_gossip = isinstance(centralization, Gossip)
+    return isinstance(consistency, GRADIENT_RULES) and not is_gossip
+
+
+def is_loose(centralization: object, consistency: object) -> bool:
+    """Whether the replicas along an axis may have different parameters after a step."""
+    return isinstance(centralization, Gossip) or isinstance(consistency, LOOSE_RULES)
+
+
+def is_streaming(consistency: object) -> bool:
+    """Whether a rule is a `local` whose exchanges leave the replicas different."""
+    return find_streaming_argument(consistency) is not None
+
+
+def find_streaming_argument(consistency: object) -> str | None:
+    """Returns the first argument that makes a rule streaming, if there is one.
+
+    Example:
+        >>> find_streaming_argument(Local(8, delay=2))
+        'delay'
+    """
+    if not isinstance(consistency, Local):
+        return None
+    is_set = {
+        "fragments": consistency.fragments > 1,
+        "delay": consistency.delay > 0,
+        "merge": consistency.merge > 0,
+        "unsent": consistency.unsent == "keep",
+    }
+    return next((name for name in is_set if is_set[name]), None)
+
+
+def count_queued_rounds(consistency: object) -> int:
+    """Counts the rounds in flight if `local` has a `delay` of a period or more.
+
+    Example:
+        >>> [count_queued_rounds(Local(4, delay=delay)) for delay in (3, 4, 5)]
+        [0, 1, 2]
+    """
+    if not isinstance(consistency, Local) or consistency.delay < consistency.every:
+        return 0
+    return -(-consistency.delay // consistency.every)
+
+
+def get_exchange_period(centralization: object, consistency: object) -> int | None:
+    """Returns the steps between parameter exchanges, or None if gradients are sent."""
+    if isinstance(consistency, Consistency) and type(consistency) not in GRADIENT_RULES:
+        # A rule without an `every` argument exchanges parameters at each step.
+        return int(getattr(consistency, "every", 1))
+    # Gossip mixes parameters even under `Synchronous`.
+    return 1 if isinstance(centralization, Gossip) else None
+
+
+def list_periods(consistency: object) -> tuple[int, ...]:
+    """Returns the periods that a rule may use, shortest first.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import ByRate
+        >>> list_periods(Local(2, adaptive=ByRate((4, 8)))), list_periods(Synchronous())
+        ((2, 4, 8), (1,))
+    """
+    adaptive = getattr(consistency, "adaptive", None)
+    return (getattr(consistency, "every", 1), *getattr(adaptive, "longer", ()))
+
+
+def is_power_of_two(number: int) -> bool:
+    """Whether a positive integer is a power of two.
+
+    Example:
+        >>> [number for number in range(1, 9) if is_power_of_two(number)]
+        [1, 2, 4, 8]
+    """
+    return number & (number - 1) == 0

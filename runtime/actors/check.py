@@ -1,0 +1,62 @@
+"""Rejects schemes that `diamondc launch --engine actors` cannot run.
+
+That engine runs each member (model replica along the outermost mesh axis) in a separate
+process, and supports a subset of the valid schemes (training configurations). If
+members exchange in rounds, the scheme must stay valid as members drop out. If they
+push to a parameter server, each gradient must be decodable by itself. The launcher
+checks this before it starts any process.
+"""
+
+from diamond.dsl.support import check_support
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries import members
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
+from diamond.runtime.failures import SetupError
+from diamond.runtime.processes.elastic import find_size_problem
+
+
+def check_scheme(scheme: Scheme, min_members: int) -> None:
+    """Checks that a scheme can run with `--engine actors`.
+
+    Args:
+        scheme: A scheme that has passed the language's checks.
+        min_members: Smallest number of live members with which training continues.
+
+    Raises:
+        SetupError: If the scheme is unsupported, with one line per problem.
+    """
+    check_support(scheme, "actors", SetupError)
+    axis = scheme.mesh[0]
+    if all(block.axis != axis.name for block in scheme.replicas):
+        raise SetupError(
+            f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
+            "move an axis with a `replicas` block to the front of the mesh"
+        )
+    if members.needs_server(members.find_outer_replicas(scheme)):
+        if message := "\n".join(members.find_server_problems(scheme)):
+            raise SetupError(message)
+    elif invalid := find_invalid_size(scheme, make_round_config(scheme, min_members)):
+        size, problem = invalid
+        raise SetupError(
+            f"{size} of {axis.size} members cannot exchange: {problem}; change the "
+            f"scheme, or pass --hosts {size + 1}:{axis.size} and raise any "
+            f"`quorum` to {size + 1}"
+        )
+
+
+def find_group_problem(scheme: Scheme, size: int) -> str | None:
+    """Returns why `size` members cannot form a group, or None if they can."""
+    if find_regime(scheme.model).step_reads_all_rows:
+        is_complete = size == scheme.mesh[0].size
+        return None if is_complete else "learning by sums needs the rows of all"
+    return find_size_problem(members.resize_members(scheme, size), size)
+
+
+def find_invalid_size(scheme: Scheme, config: RoundConfig) -> tuple[int, str] | None:
+    """Returns the largest invalid group size that `config` allows, and its problem."""
+    # Search downwards, so that the suggested minimum excludes all invalid sizes.
+    for size in reversed(range(config.min_group_size, config.num_ranks)):
+        if problem := find_group_problem(scheme, size):
+            return size, problem
+    return None

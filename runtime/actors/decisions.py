@@ -1,0 +1,97 @@
+"""Applies a `RunController` for a coordinator, whose members save and evaluate.
+
+The mesh engine saves a state after it has seen its metrics. A coordinator learns them
+only when training may have gone on. So with `keep` or `stop`, every evaluated state is
+saved first, and an early stop returns to that checkpoint and ends there.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from diamond.runtime.actors.messages import NON_FINITE, Message
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.skipped_batches import NonFiniteError
+
+
+class Decisions:
+    """What a coordinator decides about the run as a whole, rather than its members.
+
+    Args:
+        controller: Has the run's options and history.
+        num_shards: Number of shards per global batch.
+
+    Attributes:
+        num_steps: The step at which the run ends, as of the last `begin`.
+    """
+
+    def __init__(self, controller: RunController, num_shards: int) -> None:
+        self.controller, self._num_shards = controller, num_shards
+        self.num_steps = controller.schedule.total_steps
+        self._failure: tuple[NonFiniteError, bool] | None = None
+        self._start_step = 0
+
+    def begin(self, step: int) -> dict[str, Any]:
+        """Starts from the checkpoint of `step`, and returns the fields of "begun".
+
+        Raises:
+            RunError: If the run has returned to this checkpoint too often.
+        """
+        controller = self.controller
+        controller.rewind(step)
+        if step != self._start_step:
+            self._start_step, controller.skipped.num_rollbacks = step, 0
+        fields: dict[str, Any] = {}
+        # A checkpoint can be past the end if the user has since lowered `train.steps`.
+        self.num_steps = max(controller.schedule.total_steps, step)
+        if self._failure is not None:
+            (failure, skip_all), self._failure = self._failure, None
+            skipped = controller.roll_back(step, failure, skip_all=skip_all)
+            fields = {"non_finite": str(failure), "left_out": skipped}
+        if step < self.num_steps and (reason := controller.stop_reason):
+            self.num_steps = step
+            fields["stops_early"] = reason
+        return {"step": step, "steps": self.num_steps, **fields}
+
+    def converge(self, step: int) -> None:
+        """Ends the run at `step`, after which a model that learns by sums is done."""
+        self.num_steps = self.controller.converged_step = step
+
+    def plan(
+        self, before: int, after: int, *, ends_run: bool = False
+    ) -> dict[str, Any]:
+        """Returns `evaluates`, `saves`, `best_step` and `left_out` for a new step."""
+        controller = self.controller
+        evaluates, saves = controller.find_due(before, after)
+        if ends_run:
+            # Where a signal stops a run must not count towards `keep` or `stop`.
+            evaluates |= after >= self.num_steps or not controller.uses_evaluations
+        saves |= ends_run or (evaluates and controller.uses_evaluations)
+        best_step = controller.best_step
+        if saves:
+            controller.record_save(after)
+        return {
+            "evaluates": evaluates,
+            "saves": saves,
+            "best_step": best_step,
+            "left_out": controller.skipped.batches if saves else (),
+        }
+
+    def must_return(self, message: Message, step: int) -> bool:
+        """Returns whether MEASURED or NON_FINITE sends the run back from `step`."""
+        header = message.header
+        if message.kind == NON_FINITE:
+            failure = NonFiniteError(header["reason"], header["step"])
+            # Any batch since the checkpoint may have spoilt a state with finite losses.
+            self._failure = failure, header["is_state"]
+            return True
+        if header["step"] <= step:  # Otherwise a rollback has overtaken the report.
+            self.controller.record_evaluation(header["step"], header["metrics"])
+        return header["step"] < self.num_steps and bool(self.controller.stop_reason)
+
+    def skip_batches(self, shard_ids: Iterable[int]) -> tuple[int, ...]:
+        """Maps a ledger's shard ids to those of the data, past the skipped batches."""
+        skipped, size = self.controller.skipped, self._num_shards
+        return tuple(
+            skipped.batch_index(shard_id // size) * size + shard_id % size
+            for shard_id in shard_ids
+        )

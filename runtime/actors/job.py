@@ -1,0 +1,168 @@
+"""Data access, evaluation and checkpointing for the processes of an `actors` run.
+
+The launcher and every member (a process that trains one model replica) each build a
+`Job` from the same scheme and run directory.
+
+Progress is measured in two ways. The *step* counts consumed examples, in global
+batches, and drives learning rate schedules. The *clock* counts optimizer steps, and
+determines when members exchange. The clock runs ahead while members are missing.
+"""
+
+import math
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.state import State
+from diamond.dsl.vocabulary import Train
+from diamond.dsl.vocabulary.queries import members
+from diamond.runtime.actors.messages import MEASURED, NON_FINITE, Message
+from diamond.runtime.checkpoints.data_checksums import ChecksumStore
+from diamond.runtime.data import Batch
+from diamond.runtime.failures import RunError
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.backends import MeshEngine
+from diamond.runtime.training.saving.run_store import open_store
+from diamond.runtime.training.session import Session
+from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
+
+
+class Job:
+    """A training session bound to its run directory.
+
+    Attributes:
+        session: The scheme with its data, model and plan.
+        has_server: True if members push gradients to a parameter server, false if they
+            exchange in rounds.
+        batch_size: Number of examples in a global batch.
+        store: The checkpoints. Only the launcher may call its `recover`.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        run: RunDirectory,
+        warn: Callable[[str], None] = warnings.warn,
+    ) -> None:
+        scheme = session.scheme
+        self.session = session
+        self.has_server = members.needs_server(members.find_outer_replicas(scheme))
+        # Rounds use the state layout of the mesh engine, so either engine can resume
+        # from the other's checkpoints.
+        layout = "server" if self.has_server else "mesh"
+        self.store = open_store(session, run, warn, layout)
+        self.batch_size = next(iter(session.data.example_shapes().values())).shape[0]
+        self._num_shards = members.count_batch_shards(scheme)
+        self._shard_size = self.batch_size // self._num_shards
+
+    def read_shard(self, shard_id: int) -> Batch:
+        """Reads a batch shard. With K shards, id K t + i is shard i of batch t."""
+        step, index = divmod(shard_id, self._num_shards)
+        rows = slice(index * self._shard_size, (index + 1) * self._shard_size)
+        return self.session.data.batch_at(step, rows)
+
+    def read_to_train(self, shard_id: int) -> Batch:
+        """Like `read_shard`, but saves the data's checksums ahead of a checkpoint."""
+        shard = self.read_shard(shard_id)
+        step, index = divmod(shard_id, self._num_shards)
+        train = self.session.scheme.train
+        periods = train.checkpoint, train.evaluate, train.steps
+        if any(period and (step + 1) % period == 0 for period in periods):
+            # Whoever saves the state has not read the blocks of the other members.
+            blocks, files = self.store.run.blocks, self.store.fingerprint.files
+            checksums = ChecksumStore(blocks, 1 + index, files)
+            checksums.load()
+            checksums.write()
+        return shard
+
+    def evaluate(self, program: Program, state: State, step: int) -> Message:
+        """Evaluates `state` and returns the status message for the launcher.
+
+        The message's metrics are empty if there is no held-out data.
+        """
+        data = self.session.data
+        examples = data.held_out()
+        report = {"kind": MEASURED, "step": step, "metrics": {}}
+        if len(next(iter(examples.values()))) == 0:
+            return Message(report)
+        metrics, sites = MeshEngine(program, data).evaluate(state, examples)
+        by_site = {"sites": list(sites)} if sites else {}
+        return Message(report | {"metrics": metrics} | by_site)
+
+    def find_start(self) -> tuple[int, int]:
+        """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.
+
+        Raises:
+            SetupError: If the checkpoint was trained with a different scheme or data.
+        """
+        step = self.store.checkpoints.latest_step()
+        saved, _ = self.store.compare(step)
+        # Checkpoints of the mesh engine store no clock, since it equals the step there.
+        return step or 0, saved.get("clock", step or 0)
+
+    def save(
+        self,
+        state: State,
+        step: int,
+        clock: int,
+        best_step: int | None = None,
+        left_out: Sequence[int] = (),
+    ) -> None:
+        """Writes a checkpoint, unless one exists for the same step and clock.
+
+        Args:
+            state: The global training state.
+            step: Global batches consumed. It replaces `state.step` in the checkpoint.
+            clock: Optimizer steps taken. It is stored in the checkpoint's metadata.
+            best_step: An earlier checkpoint to retain.
+            left_out: The batches skipped after rollbacks.
+
+        Raises:
+            NonFiniteError: If the state has a NaN or infinity that it did not start
+                with; see `RunStore.allow_non_finite_of`.
+            RunError: If it cannot be written.
+        """
+        # An incomplete group can advance the clock without completing another step.
+        checkpoints = self.store.checkpoints
+        is_saved = step in checkpoints.all_steps()
+        if is_saved and checkpoints.metadata(step).get("clock", step) == clock:
+            return
+        checkpoints.best_step = best_step
+        state = state._replace(step=np.asarray(step, np.int32))
+        self.store.save(state, **SkippedBatches(tuple(left_out)).to_meta(), clock=clock)
+        # The next save may be another member's, which must find this one complete.
+        self.store.wait()
+
+
+class NonFiniteLossError(NonFiniteError):
+    """A loss is NaN or infinite, as opposed to an array of a state."""
+
+
+def read_loss(metrics: Mapping[str, Any], step: int) -> float:
+    """Returns the loss of the zero-based `step`, averaged over the member's devices.
+
+    Raises:
+        NonFiniteLossError: If the loss is NaN or infinite.
+    """
+    loss = float(np.asarray(metrics["loss"]).mean())
+    if not math.isfinite(loss):
+        raise NonFiniteLossError(f"the loss of step {step + 1} is not finite", step + 1)
+    return loss
+
+
+def report_non_finite(error: NonFiniteError, train: Train) -> Message:
+    """Returns the message that asks the coordinator for a rollback.
+
+    Raises:
+        RunError: If `train.non_finite` says to stop instead.
+    """
+    if train.non_finite == "stop":
+        raise RunError(
+            f"{error}; try a smaller learning rate, or set `clip` or `non_finite`"
+        ) from None
+    is_state = not isinstance(error, NonFiniteLossError)
+    fields = {"step": error.step, "reason": str(error), "is_state": is_state}
+    return Message({"kind": NON_FINITE, **fields})

@@ -1,0 +1,259 @@
+"""Records an `actors` run in `events.jsonl` and `metrics.jsonl`, and shows progress.
+
+The launcher logs every event here, and `diamondc replay` reads the events back. Event
+names and keys are therefore a file format. In it, "place" is the rank of a member (a
+process that trains one replica), and "lot" is the id of a batch shard.
+
+    started, ended     the launcher started or finished
+    begun              training started, or returned to a checkpoint. The cause is
+                       under "non_finite" or "stops_early", or else a loss of members
+    heard              the coordinator received an input
+    dealt, exchanged   a round's shards were assigned, or its collectives completed
+    pushed, dropped    the parameter server accepted or rejected a gradient
+    met                a round or a server update completed
+    running, gone      a member's process started or exited
+    joined, lost       a rank was filled or vacated
+    late               a quorum exchanged without a rank
+    converged          a model that learns by sums is done, which ends the run
+    measured, saved    an evaluation or a checkpoint completed
+"""
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.members import count_batch_shards
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.assembly.methods import record_promise
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.failures import RunError, wrap_os_errors
+from diamond.runtime.storage.event_log import Event, EventLog, iter_events
+from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
+from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.training.evaluation.site_metrics import find_worst_site
+from diamond.runtime.training.metrics import (
+    CONVERGED,
+    Metrics,
+    MetricsCallback,
+    MetricsLog,
+    format_metrics,
+)
+
+LOG_INTERVAL_STEPS = 10
+
+
+def choose_log_interval(scheme: Scheme) -> int:
+    """Returns the steps between two records of the loss. A pass gets one of its own."""
+    return 1 if find_regime(scheme.model).step_reads_all_rows else LOG_INTERVAL_STEPS
+
+
+class Journal:
+    """Writes events and derives the run's metrics from them; see `open_journal`.
+
+    Attributes:
+        metrics_log: Writer of `metrics.jsonl`.
+        held_out_metrics: Results of the latest evaluation.
+        site_metrics: The same for each site, if the data has sites.
+        steps_per_second: Rate of training since it last began, or None before a round.
+        saved_step: Step of the latest checkpoint reported since the launch.
+        num_steps: Total steps of the run, or 0 until training starts.
+        event_counts: Number of events logged since the launch, by name.
+    """
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        batch_size: int,
+        events: EventLog,
+        log: MetricsLog,
+        progress: Progress,
+        resume_step: int,
+        label: Callable[[int], str],
+    ) -> None:
+        self._events, self._label = events, label
+        self.metrics_log = log
+        self._progress = progress
+        self._axis, self._has_loss = scheme.mesh[0], scheme.train.privacy is None
+        self._num_shards = count_batch_shards(scheme)
+        self._batch_size, self._log_every = batch_size, choose_log_interval(scheme)
+        # The metrics log stores the mean per member, while this is the total.
+        self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
+        self._losses: list[float] = []
+        self._window_start = time.monotonic()
+        self._reported_late_ranks: set[int] = set()
+        self._step = resume_step  # up to which the metrics log may have records
+        self._origin = resume_step, self._window_start
+        self.steps_per_second: float | None = None
+        self.held_out_metrics: Metrics = {}
+        self.site_metrics: list[Metrics] = []
+        self.saved_step = self.num_steps = 0
+        self.event_counts = Counter[str]()
+
+    def log_event(self, event: str, **fields: Any) -> None:
+        """Appends an event with JSON-serializable `fields`, and updates the metrics.
+
+        Raises:
+            RunError: If the event cannot be written.
+        """
+        with wrap_os_errors(f"cannot write {EVENTS_FILE}", RunError):
+            # Inputs are too frequent to flush individually.
+            self._events.write(event, fields, flush=event != "heard")
+        self.event_counts[event] += 1
+        self._report_event(event, fields)
+
+    def _report_event(self, event: str, fields: dict[str, Any]) -> None:
+        """Updates the metrics and the progress display for one event."""
+        step = fields.get("step", 0)
+        note, label = self._progress.note, self._label
+        subject = f"step {step:,}: {self._axis.name}"
+        match event:
+            case "heard":
+                self._sent_bytes += fields["num_bytes"]
+            case "met":
+                self._log_losses(step, fields["losses"])
+            case "begun":
+                self._begin(step, fields)
+            case "running":
+                note("member {member} started on {host} (pid {pid})".format(**fields))
+            case "gone" if "site" in fields:
+                note(f"site {label(fields['site'])} {fields['reason']}")
+            case "gone":
+                note("member {member} {reason}; restarting".format(**fields))
+            case "lost":
+                note(f"{subject} {label(fields['place'])} was lost")
+            case "joined":
+                note(f"{subject} {label(fields['place'])} rejoined")
+            case "late" if (rank := fields["place"]) not in self._reported_late_ranks:
+                self._reported_late_ranks.add(rank)
+                note(f"{subject} {label(rank)} is late; exchanging without it")
+            case "measured" if fields["metrics"]:
+                self._log_evaluation(step, fields["metrics"], fields.get("sites", []))
+            case "converged":
+                self.num_steps = step
+                self.metrics_log.write({"step": step, CONVERGED: True})
+            case "saved":
+                self.saved_step = step
+
+    def _begin(self, step: int, fields: dict[str, Any]) -> None:
+        """Starts a stretch of training at `step`, and says why if it is a return."""
+        note = self._progress.note
+        if self.num_steps or step < self._step:
+            self.metrics_log.rewind(step)
+        if "non_finite" in fields:
+            skipped = fields["left_out"]
+            self.metrics_log.write({"step": step, "left_out": skipped})
+            note(
+                f"{fields['non_finite']}: rolling back to step {step:,} and skipping "
+                f"{len(skipped)} batches"
+            )
+        elif "stops_early" in fields:
+            note(f"stopping early: {fields['stops_early']}")
+        elif self.num_steps:
+            note(f"too few members remain; rolling back to step {step:,}")
+        self._step, self.num_steps = step, fields["steps"]
+        self._losses = []
+        self._window_start = time.monotonic()
+        self._origin = step, self._window_start
+        self._progress.start(step, self.num_steps)
+
+    def _log_evaluation(
+        self, step: int, metrics: Metrics, sites: list[Metrics]
+    ) -> None:
+        if step == self._step:  # The run may end here, and then reports this loss.
+            self._flush_losses()
+        self.held_out_metrics, self.site_metrics = metrics, sites
+        self.metrics_log.write_evaluation(step, metrics, sites)
+        note = self._progress.note
+        note(f"step {step:,}: held-out {format_metrics(metrics)}")
+        if (worst := find_worst_site(sites)) is not None:
+            summary = format_metrics(sites[worst])
+            note(f"step {step:,}: worst site, {self._label(worst)}: {summary}")
+
+    def _log_losses(self, step: int, losses: list[list[float]]) -> None:
+        """Buffers each member's losses, and periodically logs their mean."""
+        self._step = step
+        self._progress.advance(step)
+        first_step, start_time = self._origin
+        if step > first_step:
+            seconds = time.monotonic() - start_time
+            self.steps_per_second = (step - first_step) / seconds
+        self._losses += [loss for member_losses in losses for loss in member_losses]
+        # There is one loss per batch shard.
+        is_due = len(self._losses) >= self._log_every * self._num_shards
+        if is_due or step == self.num_steps:
+            self._flush_losses()
+
+    def _flush_losses(self) -> None:
+        if not self._losses:
+            return
+        loss = fmean(self._losses) if self._has_loss else None
+        now = time.monotonic()
+        num_examples = len(self._losses) / self._num_shards * self._batch_size
+        rate = num_examples / (now - self._window_start)
+        record = {
+            "step": self._step,
+            "loss": loss,
+            "examples_per_second": round(rate, 1),
+            "sent_bytes": {self._axis.name: self._sent_bytes // self._axis.size},
+        }
+        self.metrics_log.write(record)
+        self._progress.report_metrics(loss, rate)
+        self._losses = []
+        self._window_start = now
+
+
+@contextlib.contextmanager
+def open_journal(
+    run: RunDirectory,
+    scheme: Scheme,
+    batch_size: int,
+    progress: Progress,
+    *,
+    resume_step: int | None = None,
+    callback: MetricsCallback | None = None,
+) -> Iterator[Journal]:
+    """Describes a run for `diamondc status`, and opens its logs for appending.
+
+    Args:
+        run: The locked run directory.
+        scheme: The training configuration, with its length in steps.
+        batch_size: Number of examples in a global batch.
+        progress: Receives progress updates and notes for the user.
+        resume_step: Later metrics are dropped, and so are those after the step at which
+            training begins. By default, the step of the latest checkpoint in `run`.
+        callback: Receives the numbers of each record of metrics.
+
+    Raises:
+        SetupError: If a log file cannot be opened.
+    """
+    train = scheme.train
+    record_promise(scheme, run)
+    run.write_info(scheme.name, train.steps, train.stop, scheme.mesh[0].size)
+    if resume_step is None:
+        resume_step = max(run.list_saved_steps(), default=0)
+    with MetricsLog(run.metrics, resume_step, callback=callback) as log:
+        with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
+            events = EventLog(run.path)
+        label = partial(label_sites, run.path)
+        with events:
+            try:
+                yield Journal(
+                    scheme, batch_size, events, log, progress, resume_step, label
+                )
+            finally:
+                progress.stop()
+
+
+def read_events(run: RunDirectory) -> list[Event]:
+    """Reads all events of a run, skipping lines that were truncated by a crash.
+
+    Raises:
+        SetupError: If `events.jsonl` cannot be opened.
+    """
+    with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
+        return list(iter_events(run.path))

@@ -1,0 +1,168 @@
+"""Entry point of `diamondc launch --engine actors`.
+
+This engine runs each member (model replica along the outermost mesh axis) in a separate
+process, so training continues when one of them fails. The launching process locks the
+run directory, hosts the coordinator that assigns work to members, and writes the logs.
+See docs/guides/actors.md for the user-facing behavior.
+"""
+
+import contextlib
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries import members
+from diamond.runtime.actors.check import check_scheme
+from diamond.runtime.actors.event_loop import run_event_loop
+from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.journal import Journal, open_journal
+from diamond.runtime.actors.result import IslandCounts, collect_result
+from diamond.runtime.actors.roles import make_coordinator
+from diamond.runtime.actors.transports.interface import Transport
+from diamond.runtime.assembly.preflight import check_sites, preflight
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.system.stop_signals import record_stop_signals
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.training.skipped_batches import SkippedBatches
+
+
+def launch_islands(
+    scheme: Scheme,
+    unopened_transport: contextlib.AbstractContextManager[Transport],
+    progress: Progress,
+    *,
+    root: Path,
+    run_dir: Path,
+    min_members: int,
+    num_spares: int,
+    max_restarts: int,
+    log: MetricsCallback | None = None,
+) -> tuple[TrainingResult, IslandCounts, dict[str, float]]:
+    """Trains a scheme to completion, resuming from the latest checkpoint if any.
+
+    The first SIGINT or SIGTERM saves and stops. A second one aborts without saving.
+
+    Args:
+        scheme: A validated training configuration.
+        unopened_transport: Starts the members. It is entered once `run_dir` is locked.
+        progress: Receives progress updates and notes for the user.
+        root: Directory against which relative paths in `scheme` are resolved.
+        run_dir: Run directory for checkpoints and logs.
+        min_members: Smallest number of live members with which training continues.
+        num_spares: Number of extra members that compile and stand by.
+        max_restarts: How many times all members may be lost without any progress.
+        log: Receives the numbers of each record of metrics.
+
+    Returns:
+        The result, the counts of rounds and losses, and the plan's bytes per step.
+
+    Raises:
+        SetupError: If the engine does not support the scheme, or the existing
+            checkpoint belongs to a different run.
+        RunError: If members keep failing without progress.
+        RunInterruptedError: If a signal stopped the run before its last step.
+    """
+    check_scheme(scheme, min_members)
+    # Opening the session here reports problems with data, model or checkpoint once,
+    # before any member starts. It stays on the CPU to leave the GPUs to the members.
+    session = open_session(
+        scheme,
+        root,
+        engine=None,
+        force_virtual=True,
+        note=progress.note,
+        run_dir=run_dir,
+    )
+    scheme = session.scheme
+    preflight(session, progress.note, members.count_batch_shards(scheme))
+    num_members = session.plan.axes[0].size + num_spares
+    with contextlib.ExitStack() as stack:
+        run = stack.enter_context(
+            open_run(run_dir, scheme.name, steps=scheme.train.steps, note=progress.note)
+        )
+        check_sites(session, run, progress.note)
+        job = Job(session, run, progress.note)
+        saved, _ = job.store.recover()
+        start_step = job.store.latest_step or 0
+        if start_step < scheme.train.steps:
+            job.store.checkpoints.check_free_space(_estimate_state(job))
+        # A last round may go past the length, so only a shortened run is meant.
+        if min(start_step, saved.get("steps", 0)) > scheme.train.steps:
+            progress.note(
+                f"warning: {run.path} is already at step {start_step:,}, beyond the "
+                f"{scheme.train.steps:,} steps of the scheme"
+            )
+        if start_step >= scheme.train.steps:
+            progress.note(
+                f"evaluating step {start_step:,}; raise `train.steps` to continue"
+            )
+        elif start_step > 0:
+            progress.note(f"resuming from step {start_step:,}")
+        journal = stack.enter_context(
+            open_journal(run, scheme, job.batch_size, progress, callback=log)
+        )
+        log_event = journal.log_event
+        # A replay rebuilds the session and the coordinator from this event.
+        source = {"scheme": emit_scheme(scheme), "root": str(root.resolve())}
+        log_event("started", members=num_members, least=min_members, **source)
+        controller = RunController(
+            make_schedule(scheme.train),
+            journal.metrics_log.evaluations,
+            job.store.saved_steps,
+            SkippedBatches.from_meta(saved),
+        )
+        coordinator = make_coordinator(
+            job, min_members, job.find_start, log_event, controller
+        )
+        transport = stack.enter_context(unopened_transport)
+        signals = stack.enter_context(record_stop_signals())
+        progress.note(f"starting and compiling {num_members} members")
+        run_event_loop(
+            coordinator,
+            transport,
+            num_members,
+            log_event,
+            should_stop=lambda: _should_stop(signals, journal),
+            max_restarts=max_restarts,
+        )
+    if signals and journal.saved_step < journal.num_steps:
+        raise RunInterruptedError(
+            f"stopped after step {journal.saved_step}; checkpoint saved, rerun the "
+            "same command to resume",
+            signals[0],
+        )
+    return *collect_result(journal, run, scheme.train), session.plan.wire_bytes()
+
+
+def _estimate_state(job: Job) -> Any:
+    """Returns the shapes of a checkpoint's parameters and optimizer state.
+
+    The states of exchanges are left out, since only a member's program knows them.
+    """
+    task, axes = job.session.task, job.session.plan.axes
+    params = jax.eval_shape(task.init, jax.random.key(0))
+    state = {"params": params, "optimizer": jax.eval_shape(task.optimizer.init, params)}
+    copies = 1 if job.has_server else math.prod(a.size for a in axes if a.is_loose)
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct((copies, *x.shape), x.dtype), state
+    )
+
+
+def _should_stop(signals: Sequence[int], journal: Journal) -> bool:
+    """Returns whether to save and stop, or raises to abort without saving."""
+    if signals and journal.num_steps == 0:
+        raise RunInterruptedError("stopped before the first step", signals[0])
+    if len(signals) > 1:
+        raise RunInterruptedError("stopped without saving", signals[0])
+    return bool(signals)

@@ -1,0 +1,112 @@
+"""Builds the coordinator and the members of an `actors` run.
+
+A member is a process that trains one model replica, and the coordinator assigns its
+work. The scheme (training configuration) selects one of two matching pairs:
+
+    collectives, in rounds    `RoundCoordinator` and `RoundMember`
+    parameter server          `ServerCoordinator` and `ServerMember`
+
+The launcher calls `make_coordinator`, and each member process calls `compile_member`.
+"""
+
+from collections.abc import Callable, Sequence
+
+import jax
+
+from diamond.compiler.islands.island import Island, uses_outermost_axis
+from diamond.compiler.islands.server import build_gradient_island
+from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.runtime.actors.check import find_group_problem
+from diamond.runtime.actors.coordination import Coordinator, LogEventFn
+from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
+from diamond.runtime.actors.rounds.duties import SharedDuties
+from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.protocol import make_round_config
+from diamond.runtime.actors.server.coordinator import ServerCoordinator
+from diamond.runtime.actors.server.member import ServerMember
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.data import Batch
+from diamond.runtime.devices import limit_kept_memory
+from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import make_schedule
+
+
+def make_coordinator(
+    job: Job,
+    min_members: int,
+    find_start: Callable[[], tuple[int, int]],
+    log_event: LogEventFn,
+    controller: RunController | None = None,
+) -> Coordinator:
+    """Builds the coordinator that the job's scheme requires.
+
+    Args:
+        job: The training session and its run directory.
+        min_members: Smallest number of live members with which training continues.
+        find_start: Returns the `(step, clock)` to start from or roll back to. This is
+            `job.find_start`, except in a replay.
+        log_event: Receives the coordinator's decisions; see `Journal.log_event`.
+        controller: Has the history of a resumed run. By default, there is none.
+    """
+    scheme, plan = job.session.scheme, job.session.plan
+    controller = controller or RunController(make_schedule(scheme.train))
+    if job.has_server:
+        start_step, _ = find_start()
+        return ServerCoordinator(job, start_step, min_members, log_event, controller)
+    return RoundCoordinator(
+        make_round_config(scheme, min_members),
+        controller,
+        has_exchange=lambda clock: uses_outermost_axis(
+            plan, find_due_exchanges(plan, clock)
+        ),
+        find_start=find_start,
+        log_event=log_event,
+    )
+
+
+def compile_member(
+    job: Job, devices: Sequence[jax.Device]
+) -> Callable[[Job, Link], None]:
+    """Compiles a member's steps ahead of time, so that joining delays no other member.
+
+    Args:
+        job: The training session and its run directory.
+        devices: Devices of this member.
+
+    Returns:
+        The member's main loop, `train(job, link)`. It keeps no state between calls, so
+        it can serve several members and run directories of the same session.
+
+    Raises:
+        InvalidSchemeError: If a step cannot be split at its collectives over the
+            outermost mesh axis.
+    """
+    session = job.session
+    scheme, task = session.scheme, session.task
+    shapes = session.data.example_shapes()
+    with wrap_value_errors():
+        if job.has_server:
+            return ServerMember(
+                job, build_gradient_island(scheme, task, shapes, devices)
+            ).run
+        island = Island(scheme, task, session.plan, shapes, devices)
+    warm_up_island(island, job.read_shard(0))
+
+    def train(current_job: Job, link: Link) -> None:
+        duties = SharedDuties(current_job, island.program)
+        RoundMember(duties, island, link, session).run()
+
+    return train
+
+
+def warm_up_island(island: Island, batch: Batch) -> None:
+    """Compiles for all members and for the loss of one. Other groups compile later."""
+    limit_kept_memory(sum(x.elements for x in find_frozen_tensors(island.program.plan)))
+    groups, survivors = [island.full_group], island.full_group[1:]
+    if survivors and not find_group_problem(island.program.scheme, len(survivors)):
+        groups.append(survivors)
+    with wrap_value_errors():
+        island.warm_up(batch, groups)

@@ -1,0 +1,180 @@
+"""Copies training state between members, and from one member into a checkpoint.
+
+A member is a process that trains one model replica along the mesh axis `axis`. Late and
+new members catch up by adopting the state of another member, which has two parts:
+
+- *Private* state describes one member's history and is never transferred: the drift
+  correction of SCAFFOLD, and the error feedback residuals of compression.
+- *Shared* state is everything else, including parameters and optimizer state.
+
+The *replica* is the part that is averaged across members before an evaluation or a
+checkpoint: the floating-point parameters, model variables and parameter average.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.compiler.exchange.compression.dgc import DgcState
+from diamond.compiler.exchange.consistency.streaming import StreamingState
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.frozen import FrozenLeaves
+from diamond.compiler.step.model_variables import is_float
+from diamond.compiler.step.state import State
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.checkpoints import leaves, resize
+
+# Names of the private fields in the states of consistency rules and codecs.
+_DRIFT_FIELDS = {"correction"}
+_RESIDUAL_FIELDS = {"residual", "residuals", "chunk_residual"}
+
+
+def export_shared_state(state: State, axis: str) -> list[Array]:
+    """Returns host copies of all arrays that are not private, in a fixed order."""
+    private = find_private_names(state, axis)
+    arrays = leaves.to_arrays(state)
+    # Copy, because the next step may overwrite the buffers while they are being sent.
+    return [np.array(array) for name, array in arrays.items() if name not in private]
+
+
+def import_shared_state(state: State, axis: str, shared: Sequence[Array]) -> State:
+    """Overwrites the shared part of `state` with arrays from `export_shared_state`."""
+    private = find_private_names(state, axis)
+    names = [name for name in leaves.to_arrays(state) if name not in private]
+    return replace_arrays(state, dict(zip(names, shared, strict=True)))
+
+
+def reset_private_state(state: State, axis: str) -> State:
+    """Zeroes the drift correction and the residuals."""
+    return _zero_arrays(state, find_private_names(state, axis))
+
+
+def reset_drift_correction(state: State, axis: str) -> State:
+    """Zeroes the drift correction, and keeps the residuals.
+
+    Drift corrections must sum to zero across members. When one member is replaced, all
+    members therefore reset theirs and re-estimate them during the next round.
+    """
+    return _zero_arrays(state, _find_names(state, axis, _DRIFT_FIELDS))
+
+
+def cancel_kept_rounds(state: State, axis: str) -> State:
+    """Cancels the rounds in flight under `progress = keep`, for a mean of the replicas.
+
+    Such a round subtracts a member's snapshot from its parameters, and no member has
+    the snapshot of the mean. The mean already holds what the round would have brought,
+    and sends it with the next one.
+    """
+    rules = dict(state.rules)
+    for key, rule in state.rules.items():
+        is_kept = isinstance(rule, StreamingState) and rule.snapshot is not None
+        if is_kept and key.startswith(f"{axis}."):
+            zeros = jax.tree.map(jax.numpy.zeros_like, rule.pending_mean)
+            rules[key] = rule._replace(pending_mean=zeros, snapshot=rule.anchor)
+    return state._replace(rules=rules)
+
+
+def cancel_queued_rounds(state: State, program: Program) -> State:
+    """Makes a mean of the replicas the anchor of queued rounds, with none in flight.
+
+    No member has the changes that belong to the mean. It already holds the progress
+    that these rounds carry, which the anchor must not count as unsent.
+    """
+    names = frozenset(
+        exchange.name
+        for exchange in program.plan.exchanges
+        if exchange.delay >= exchange.every
+        and exchange.agreement.axis == program.plan.axes[0].name
+    )
+    if not names:
+        return state
+    # The start donates its arrays, and the member trains on with its own.
+    frozen = program.executables.frozen
+    arrays, base = frozen.split_state(state.arrays)
+    arrays = frozen.join_state(jax.device_put(arrays, may_alias=False), base)
+    started = program.executables.start_agreements(arrays, names)
+    return state._replace(rules=state.rules | started.rules)
+
+
+def find_private_names(state: State, axis: str) -> set[str]:
+    """Returns the checkpoint names of the drift correction and the residuals."""
+    # DGC's momentum also holds unsent gradients, so all its state is a residual.
+    return _find_names(state, axis, _DRIFT_FIELDS | _RESIDUAL_FIELDS, (DgcState,))
+
+
+def _find_names(
+    state: State, axis: str, fields: set[str], types: tuple[type, ...] = ()
+) -> set[str]:
+    """Returns the checkpoint names of `axis`'s arrays inside `fields` or `types`."""
+    keys = {jax.tree_util.GetAttrKey(field) for field in fields}
+    # None is an empty pytree, so only the matching arrays remain.
+    matches = jax.tree.map_with_path(
+        lambda path, x: x if isinstance(x, types) or keys.intersection(path) else None,
+        state,
+        is_leaf=lambda x: isinstance(x, types),
+    )
+    prefixes = f"rules/{axis}.", f"mixers/{axis}."
+    return {name for name in leaves.name_leaves(matches) if name.startswith(prefixes)}
+
+
+def _zero_arrays(state: State, names: set[str]) -> State:
+    arrays = leaves.to_arrays(state)
+    zeros = {n: np.zeros(a.shape, a.dtype) for n, a in arrays.items() if n in names}
+    return replace_arrays(state, zeros)
+
+
+def replace_arrays(state: State, replacements: Mapping[str, Array]) -> State:
+    """Replaces arrays by checkpoint name, preserving their shardings."""
+    arrays = leaves.to_arrays(state)
+    for name, array in replacements.items():
+        if isinstance(arrays[name], jax.Array):
+            arrays[name] = jax.device_put(array, arrays[name].sharding)
+        else:  # the step is on the host
+            arrays[name] = array
+    replaced: State = leaves.from_arrays(state, arrays)
+    return replaced
+
+
+def broadcast_to_members(state: State, program: Program) -> State:
+    """Builds the global state, on the host, in which every member equals this one.
+
+    Per-replica arrays grow from `[1, ...]` to `[num_members, ...]`, the layout in which
+    the mesh engine saves and restores checkpoints.
+    """
+    # Take the size from the scheme. In the member's plan, the axis has size 1.
+    axis = program.scheme.mesh[0]
+    per_replica = resize.find_per_replica_names(program.abstract_state, axis.name)
+    arrays: dict[str, Any] = jax.device_get(leaves.to_arrays(state))
+    for name in arrays.keys() & per_replica:
+        shape = axis.size, *arrays[name].shape[1:]
+        arrays[name] = np.broadcast_to(arrays[name], shape)
+    global_state: State = leaves.from_arrays(jax.tree.map(np.asarray, state), arrays)
+    return global_state
+
+
+def select_replica(state: State, frozen: FrozenLeaves) -> list[Any]:
+    """Returns the replica's floating-point leaves that may differ between members."""
+    (params, _), (average, _) = map(frozen.split, (state.params, state.average))
+    return list(filter(is_float, jax.tree.leaves((params, state.variables, average))))
+
+
+def export_replica(state: State, frozen: FrozenLeaves) -> list[Array]:
+    """Returns host copies of the result of `select_replica`."""
+    return [np.array(leaf) for leaf in select_replica(state, frozen)]
+
+
+def import_replica(
+    state: State, arrays: Sequence[Array], frozen: FrozenLeaves
+) -> State:
+    """Overwrites the replica with `arrays`, ordered as by `export_replica`."""
+    remaining = iter(arrays)
+    (params, base), (average, _) = map(frozen.split, (state.params, state.average))
+    params, variables, average = jax.tree.map(
+        lambda x: jax.device_put(next(remaining), x.sharding) if is_float(x) else x,
+        (params, state.variables, average),
+    )
+    average = None if average is None else frozen.join(average, base)
+    params = frozen.join(params, base)
+    return state._replace(params=params, variables=variables, average=average)

@@ -1,0 +1,106 @@
+"""The parameter server's model and optimizer state.
+
+The state lives unsharded on the launcher's CPU. Member processes only pull
+parameters and push gradients. `ServerCoordinator` decides which pushes form an update,
+and this module applies them with the rule from `compiler/islands/server.py`.
+"""
+
+from collections.abc import Sequence
+
+import jax
+import numpy as np
+
+from diamond.compiler.islands.server import Push, make_update
+from diamond.compiler.islands.wire_format import WireFormat
+from diamond.compiler.step.frozen import find_frozen_leaves
+from diamond.compiler.step.model_variables import get_variables_init
+from diamond.compiler.step.parameter_average import ParameterAverage
+from diamond.compiler.step.state import State
+from diamond.compiler.step.task import Params
+from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.checkpoints.leaves import abstract_state
+
+
+class ServerModel:
+    """The authoritative training state of a parameter server run.
+
+    Args:
+        job: The training session and its checkpoints.
+        start_step: Step of the checkpoint to restore, or 0 to initialize from the seed.
+
+    Attributes:
+        wire_format: Layout of pulls and encoding of pushes.
+        leaves: Current parameters followed by non-parameter variables, on the host.
+            Updates replace the list without mutating it, so a reference is a snapshot.
+    """
+
+    def __init__(self, job: Job, start_step: int) -> None:
+        self._job = job
+        scheme, task, plan = job.session.scheme, job.session.task, job.session.plan
+        self.wire_format = WireFormat(scheme, plan)
+        frozen = self._frozen = find_frozen_leaves(plan)
+        update = make_update(scheme, task, plan, self.wire_format)
+        self._update = jax.jit(lambda *args: frozen.omit(update(*args)))
+
+        key = jax.random.key(scheme.train.seed)
+        params = jax.jit(task.init)(key)
+        variables = jax.jit(get_variables_init(task))(key)
+        if task.load_weights is not None:
+            # Overwrite the random initialization with pretrained weights.
+            params = task.load_weights(params)
+            variables = task.load_weights(variables) if variables else None
+        self._averager = None
+        average = None
+        if scheme.train.average is not None:
+            shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
+            self._averager = ParameterAverage(
+                scheme.train.average.decay, shardings, frozen
+            )
+            average = self._averager.init(params)
+        opt_state = jax.jit(task.optimizer.init)(params)
+        # The server has no rule or codec state, and `save` fills in the step.
+        step = np.zeros((), np.int32)
+        self._state = State(step, params, opt_state, {}, {}, variables, average)
+        job.store.allow_non_finite_of(self._state)
+        if start_step > 0:
+            self._state = job.store.checkpoints.restore(
+                start_step, abstract_state(self._state)
+            )
+        self.leaves = self._to_host_leaves(self._state.params)
+
+    def update(self, pushes: Sequence[Push], step: int, ends_step: bool) -> None:
+        """Applies one optimizer update.
+
+        Args:
+            pushes: Gradients to average into this update.
+            step: Number of completed steps, which sets the learning rate schedule.
+            ends_step: Whether this update completes a step. Asynchronous rules make
+                several updates per step, but the parameter average advances only once.
+        """
+        _, frozen = self._frozen.split(self._state.params)
+        arrays = self._update(self._state.arrays, pushes, step)
+        arrays = self._frozen.join_state(arrays, frozen)
+        average = self._state.average
+        if self._averager is not None and ends_step:
+            average = self._averager.update(average, arrays.params, step + 1)
+        self._state = self._state._replace(**arrays._asdict(), average=average)
+        self.leaves = self._to_host_leaves(arrays.params)
+
+    def read_eval_leaves(self) -> list[Array]:
+        """Returns the leaves to evaluate, in pull order.
+
+        These are the averaged parameters if the scheme keeps an average.
+        """
+        params = self._state.params if self._averager is None else self._state.average
+        leaves = self._to_host_leaves(params)
+        # Copy, because the next update of the average overwrites its buffers.
+        return [leaves[index].copy() for index in self.wire_format.pull_order]
+
+    def save(self, step: int, best_step: int | None, left_out: Sequence[int]) -> None:
+        """Saves the current state as the checkpoint of `step`; see `Job.save`."""
+        self._job.save(self._state, step, step, best_step, left_out)
+
+    def _to_host_leaves(self, params: Params) -> list[Array]:
+        """Flattens `params` and the current variables into NumPy arrays."""
+        return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

@@ -1,0 +1,57 @@
+"""`diamondc audit`: sums up what a site has agreed to, and what has left it."""
+
+import time
+from pathlib import Path
+
+import click
+
+from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
+from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_json
+
+
+@click.command(epilog=options.format_examples("diamondc audit runs/study"))
+@click.argument("run", type=options.LocalPath(file_okay=False))
+@options.output_format
+def audit(run: Path, output_format: str) -> None:
+    """Show who agreed to what at a site, and what has left it.
+
+    RUN is the run directory of `diamondc join`. Its audit.jsonl has a line for each
+    consent, and one with the kind, size and digest of each message.
+
+    Each line has a `time`, the coordinator's address under `to`, and an `event`, which
+    is `agreed` or `sent`.
+
+    A line of `agreed` has `who` (the account, and any --agreed-by), `how`, the `run`,
+    the digest of the `scheme`, the `text` that was shown, and the `names`. A consent
+    that was copied from another run directory names that directory under `from`.
+
+    A line of `sent` has the `kind` of a message, and its `bytes` and `sha256` before
+    encryption, but no values.
+    """
+    # Deferred because `diamondc --help` imports every subcommand's module.
+    from diamond.runtime.federation.site.audit import AGREED, SENT, summarize_audit
+
+    summary = summarize_audit(run)
+    if output_format == "json":
+        print_json(summary)
+        return
+    lines = [] if summary[AGREED] else ["no consent is recorded", ""]
+    for consent in summary[AGREED]:
+        when, who, how = _format_time(consent["time"]), consent["who"], consent["how"]
+        lines.append(f"{when}: {who} agreed ({how}) to this:")
+        lines += [*(f"  {x}".rstrip() for x in consent["text"].splitlines()), ""]
+    rows = [["sent", "messages", "size", "first", "last"]]
+    for kind, row in summary[SENT].items():
+        times = map(_format_time, (row["first"], row["last"]))
+        rows.append([kind, f"{row['messages']:,}", format_bytes(row["bytes"]), *times])
+    total = format_bytes(sum(row["bytes"] for row in summary[SENT].values()))
+    lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
+    if count := summary["damaged_lines"]:
+        lines.append(f"warning: {format_count(count, 'line')} cannot be read")
+    for line in lines:  # A log from elsewhere must not steer a terminal.
+        click.echo("".join(filter(str.isprintable, line)))
+
+
+def _format_time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

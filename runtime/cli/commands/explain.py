@@ -1,0 +1,235 @@
+"""`diamondc explain`: describes a `.diamond` file or a diagnostic code.
+
+For a file (a *scheme*), the report is derived from its *plan*, the compiler's
+intermediate representation, and needs no devices. `--certify` also compiles the step
+and prints a *certificate*, which compares the collectives in the HLO with the plan.
+"""
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.output import print_json, print_note
+from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
+from diamond.runtime.cli.site_data import Descriptions, site_data
+
+if TYPE_CHECKING:
+    from diamond.compiler.cost.machine import Machine
+    from diamond.compiler.program.certificate.certify import Certificate
+    from diamond.runtime.training.session import Session
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc explain my.diamond",
+        "diamondc explain my.diamond --certify",
+        "diamondc explain my.diamond --devices 512 --set mesh.host=512",
+        "diamondc explain my.diamond --format json",
+        "diamondc explain study.diamond --site 1 --site-data site.diamond",
+        "diamondc explain D021",
+    )
+)
+@click.argument("file", metavar="FILE|CODE", type=click.Path())
+@click.option(
+    "--certify",
+    is_flag=True,
+    help="Compile, and compare the collectives of the compiled program with the plan.",
+)
+@click.option(
+    "--devices",
+    "num_devices",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Compile and certify on N virtual devices, without running anything.",
+)
+@click.option(
+    "--site",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Check this site's data as `join` would, and show what would leave it.",
+)
+@options.data_root
+@options.overrides
+@options.policy
+@site_data
+@plugins
+@options.output_format
+def explain(
+    file: str,
+    certify: bool,
+    num_devices: int | None,
+    overrides: tuple[str, ...],
+    output_format: str,
+    site: int | None,
+    policy_file: str | None,
+    descriptions: Descriptions | None,
+    data_root: str | None,
+) -> None:
+    """Explain what a scheme does.
+
+    Shows the mesh and the role of each axis, the equations of a step, the bytes sent
+    over each axis, the memory per device, and parameter and operation counts. If
+    `hardware` declares `interruptions`, also shows the cost of losing a host. If it
+    names a `device`, predicts the time of a step and of the run, and with a `price` its
+    cost. For an accelerator, says whether the run fits, and --certify compiles for it.
+
+    Given a diagnostic code such as D021, shows its meaning and how to fix it.
+    """
+    if re.fullmatch(r"D\d{3}", file):
+        if certify or num_devices or overrides or policy_file or site is not None:
+            raise click.UsageError(f"`explain {file}` takes no option except --format")
+        _explain_code(file, output_format)
+        return
+    if site is not None:
+        if certify or num_devices or output_format == "json":
+            raise click.UsageError("--site takes no --certify, --devices or --format")
+        if data_root:
+            raise click.UsageError(
+                "--site reads the site's own files: omit --data-root"
+            )
+        _explain_site(file, overrides, site, policy_file, descriptions)
+        return
+    scheme, source_map = load_scheme(file, overrides)
+
+    # Import JAX only after the scheme has loaded, so that errors appear immediately.
+    with freeze_imports():
+        from diamond.dsl.vocabulary.hardware import ACCELERATORS
+        from diamond.runtime import targets
+        from diamond.runtime.assembly.data import open_present_sites
+        from diamond.runtime.assembly.explanation import explain_session
+        from diamond.runtime.assembly.session import open_session
+        from diamond.runtime.buckets.data_cache import open_root
+        from diamond.runtime.data.dataset import pass_warnings
+        from diamond.runtime.failures import wrap_value_errors
+        from diamond.runtime.federation.link_bytes import describe_link
+        from diamond.runtime.planning.calibration import find_machine
+
+    if policy_file or descriptions:
+        raise click.UsageError("--policy and --site-data are one site's: add --site N")
+    certify = certify or num_devices is not None
+    device = scheme.accelerator if certify and num_devices is None else None
+    warn = pass_warnings(print_note)
+    root = open_root(data_root or Path(file).parent, scheme, print_note)
+    with wrap_value_errors():
+        # In federated training, this machine may have the files of only some sites.
+        local_data = open_present_sites(scheme, root, warn)
+    with source_map.locate_errors():
+        session = open_session(
+            scheme,
+            root,
+            engine="mesh" if certify and not device else None,
+            num_devices=num_devices,
+            # JAX would check a GPU's libraries, which compiling for one does not need.
+            force_virtual=num_devices is not None or device is not None,
+            user_data=local_data,
+            note=warn,
+        )
+        num_bytes = targets.count_compiled_bytes(session.program) if device else 0
+        certificate = session.certify() if certify else None
+        machine = find_machine(session.scheme, print_note)
+        if output_format == "json":
+            report = _build_json_report(session, certificate, machine)
+            if device:
+                fits = num_bytes <= ACCELERATORS[device].memory
+                report["device"] = {"name": device, "bytes": num_bytes, "fits": fits}
+            print_json(report)
+            return
+        click.echo(explain_session(session, machine))
+        if link := describe_link(session.scheme, session.plan):
+            click.echo(f"\n{link}")
+    if certificate:
+        click.echo(f"\n{certificate}")
+    if device:
+        click.echo(targets.describe_fit(device, num_bytes, "compiled, not run"))
+    if session.student:
+        click.echo(f"\n{explain_session(session.student)}")
+
+
+def _explain_site(
+    file: str,
+    overrides: tuple[str, ...],
+    site: int,
+    policy_file: str | None,
+    descriptions: Descriptions | None,
+) -> None:
+    policy = load_policy(policy_file)
+    scheme, source_map = load_scheme(file, overrides, policy=policy)
+    with freeze_imports():
+        from diamond.runtime.federation.site.rehearsal import rehearse_site
+    policies = key_by_ledger(policy, policy_file)
+    with source_map.locate_errors():
+        click.echo(rehearse_site(scheme, site, policies, print_note, descriptions))
+
+
+def _build_json_report(
+    session: "Session", certificate: "Certificate | None", machine: "Machine | None"
+) -> dict[str, Any]:
+    from diamond.compiler.plan.text import plan_to_data
+    from diamond.compiler.program.estimation.estimates import add_flops, add_work
+    from diamond.compiler.program.explanation.explain_runs import serialize_runs
+    from diamond.compiler.program.explanation.interruptions import (
+        serialize_interruptions,
+    )
+    from diamond.runtime.assembly.explanation import list_disclosures
+    from diamond.runtime.data.sites.dataset import SiteDataset
+    from diamond.runtime.deprecated import add_old_plan_keys
+    from diamond.runtime.federation.link_bytes import estimate_link_bytes
+    from diamond.runtime.privacy.promise import make_promise
+
+    shapes = session.step_shapes
+    plan = add_flops(session.plan, session.task, shapes)
+    report: dict[str, Any] = {
+        "plan": add_old_plan_keys(plan_to_data(plan)),
+        "wire_bytes_per_step": session.plan.wire_bytes(),
+    }
+    if link := estimate_link_bytes(session.scheme, session.plan):
+        report["served_bytes"] = {
+            "per_step": link.step._asdict(),
+            "per_exchange": [
+                {"name": n, **x._asdict()} for n, x in link.exchanges.items()
+            ],
+        }
+    if machine is not None:
+        is_on_cpu = machine.platform == "cpu"
+        plan = add_work(plan, session.task, shapes, is_on_cpu=is_on_cpu)
+        report |= serialize_runs(session.scheme, plan, machine)
+    if session.scheme.interruptions is not None:
+        report["interruptions"] = serialize_interruptions(session.scheme)
+    if isinstance(session.data, SiteDataset):
+        report["sites"] = [
+            None if index in session.data.absent_sites else site.to_json()
+            for index, site in enumerate(session.data.counts)
+        ]
+        if names := session.inputs.get("classes"):  # `sites` has their indices.
+            report["class_names"] = list(names)
+    if promise := make_promise(session.scheme):
+        report["privacy"] = promise
+    if disclosures := list_disclosures(session):
+        report["leaves_a_site"] = disclosures
+    if certificate:
+        report["certificate"] = [row._asdict() for row in certificate.rows]
+        report["certificate_left_out"] = list(certificate.left_out)
+        if certificate.replaced:
+            report["certificate_replaced"] = [r._asdict() for r in certificate.replaced]
+            report["certificate_substitutes"] = [
+                row._asdict() for row in certificate.substitutes
+            ]
+    return report
+
+
+def _explain_code(code: str, output_format: str) -> None:
+    """Prints the section of `diagnostics/codes.md` that documents `code`."""
+    from diamond.dsl.diagnostics.codes import read_sections
+
+    section = read_sections().get(code)
+    if section is None:
+        raise click.BadParameter(f"there is no diagnostic `{code}`")
+    if output_format == "json":
+        print_json({"code": code, "explanation": section})
+    else:
+        click.echo(section)

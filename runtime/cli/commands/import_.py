@@ -1,0 +1,34 @@
+"""`diamondc import`: turns a model's folder into one that trains without PyTorch."""
+
+import json
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+
+COUNT, FOLDER = click.IntRange(1, 2**20), options.LocalPath(file_okay=False)
+EXAMPLE = "diamondc import distilbert --to base --classes 2"
+
+
+@click.command("import", epilog=options.format_examples(EXAMPLE))
+@click.argument("folder", type=FOLDER)
+@click.option("--to", required=True, type=FOLDER, help="New, or an earlier import.")
+@click.option("--classes", type=COUNT, metavar="N", help="Outputs of a new head.")
+@click.option("--length", type=COUNT, metavar="N", help="Tokens; up to 128 by default.")
+@click.option("--size", type=COUNT, metavar="N", help="Height and width of the images.")
+def import_(folder: Path, to: Path, **sizes: int | None) -> None:
+    """Convert a model of transformers or timm.
+
+    FOLDER has a text or image classifier, or a causal language model. Only its JSON,
+    vocabulary and safetensors are read. Requires the extra `import`.
+
+    The import compares the converted model's logits with those of PyTorch, and writes
+    nothing if they differ by more than a thousandth of the largest logit.
+    """
+    # Deferred so that `diamondc --help` does not import JAX.
+    from diamond.runtime.hub.imported.importing import import_folder
+
+    data = import_folder(folder, to, click.echo, **sizes)
+    name = json.dumps(str(to), ensure_ascii=False)
+    click.echo(f"in a scheme, write:\n  model imported {{ folder = {name} }}\n  {data}")

@@ -1,0 +1,198 @@
+"""`diamondc join`: one site of a served run."""
+
+import contextlib
+import getpass
+import os
+import platform
+import sys
+from functools import partial
+from pathlib import Path
+
+import click
+
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.cli import options
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.output import print_note
+from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
+from diamond.runtime.cli.scheme import (
+    find_policy_violations,
+    key_by_ledger,
+    load_policy,
+)
+from diamond.runtime.cli.site_data import Descriptions, site_data
+from diamond.runtime.failures import SetupError
+from diamond.runtime.system.stop_signals import raise_on_stop_signals
+
+MAX_MAIL_BYTES = 2**20
+ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc join INVITATION --policy policy.diamond",
+        "diamondc join INVITATION --policy policy.diamond --dry-run",
+    )
+)
+@click.argument("invitation")
+@click.argument("rest", nargs=-1, metavar="")  # of an invitation that was wrapped
+@options.policy
+@site_data
+@options.out
+@click.option(
+    "--yes",
+    "agrees",
+    is_flag=True,
+    help="Do not ask before the first statistic is sent. Only a terminal is asked.",
+)
+@click.option("--agreed-by", metavar="NAME", help="Who agrees, for `diamondc audit`.")
+@click.option(
+    "--dry-run", is_flag=True, help="Show the scheme and what it would send, and exit."
+)
+@options.heartbeat
+@plugins
+@options.output_format
+def join(
+    invitation: str,
+    rest: tuple[str, ...],
+    policy_file: str | None,
+    descriptions: Descriptions | None,
+    out: Path | None,
+    agrees: bool,
+    agreed_by: str | None,
+    dry_run: bool,
+    heartbeat_timeout: int,
+    output_format: str,
+) -> None:
+    """Train as one site of a served run, on the data in this directory.
+
+    INVITATION is the word from `diamondc invite`, or a file that has it. The site opens
+    no port and receives no code, only the scheme. It shows what will leave it, and
+    sends nothing that the scheme does not call for or that --policy forbids. Its
+    checkpoints stay here.
+
+    A broken connection is dialed again, and the same command resumes after a restart.
+    At the end, the run directory has the model for `predict` and `export`. Requires
+    the extra `sites`.
+
+    A site sends its whole tokenizer with the final model only if the coordinator lacks
+    the same file, at the scheme's path or in the model's folder. `explain` does not ask
+    the coordinator, so it lists the tokenizer in either case.
+
+    A site that returns fetches the mean updates that it missed. In three cases, it gets
+    the whole state from another site instead. First, the missed updates together are
+    at least as large as the state, as without a codec or after a long absence. Second,
+    the state cannot be computed from the mean updates, as under `gossip`, `adasum`, a
+    `ring` or a `tree`. Third, the run has gone back to a checkpoint that the site
+    lacks, or a `quorum` has gone on without the site.
+
+    So that a restart compiles nothing, `join` keeps its compiled steps in
+    `~/.cache/diamondc/compiled` until the run has ended.
+
+    If you join the same study with another `--out`, `join` looks for the earlier run
+    directory in `runs/` and beside the new one. It copies the site's key, its consent
+    and its count of sent bytes from there.
+
+    Diamond recognizes a new version of a large file by its size and its first and last
+    64 KiB. If only the middle has changed, the site may refuse the file.
+    """
+    from diamond.runtime.federation.network.addresses import (
+        describe_route,
+        parse_address,
+    )
+    from diamond.runtime.federation.network.extra import require_extra
+    from diamond.runtime.federation.network.invitation import read_invitation
+
+    require_extra()
+    with contextlib.suppress(OSError), Path(invitation).open("rb") as mail:
+        invitation = mail.read(MAX_MAIL_BYTES).decode(errors="replace")
+    invitation = " ".join([invitation, *rest])
+    invited = read_invitation(invitation)
+    name, route = invited.name, describe_route(parse_address(invited.address))
+    if invited.site_name:
+        print_note(f"this invitation is for {invited.site_name}")
+    print_note(f"connecting to {invited.address} {route}")
+    policy = load_policy(policy_file)
+    with freeze_imports():
+        from diamond.runtime.cli.result import print_result
+        from diamond.runtime.console.progress_bar import open_progress
+        from diamond.runtime.federation.protocol import DeclinedError, digest_plugins
+        from diamond.runtime.federation.site.compilation_cache import keep_compiled
+        from diamond.runtime.federation.site.consent import Earlier
+        from diamond.runtime.federation.site.join import JoinOptions, join_study
+
+    def ask_consent(text: str, earlier: Earlier) -> str | None:
+        if dry_run:
+            click.echo(text)
+            raise DeclinedError
+        if not earlier.covers:
+            click.echo(text, err=True)
+        if policy is None:
+            print_note("warning: without --policy, this site accepts any scheme")
+        return None if earlier.covers else BY_FLAG if agrees else _ask(earlier.how)
+
+    join_options = JoinOptions(
+        root=Path(),
+        run_dir=out or Path("runs") / name,
+        load=partial(_load_served_scheme, policy=policy),
+        ask_consent=ask_consent,
+        policies=key_by_ledger(policy, policy_file),
+        plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
+        timeout=heartbeat_timeout,
+        who=f"{agreed_by} as {_name_account()}" if agreed_by else _name_account(),
+        descriptions=descriptions,
+    )
+    progress = open_progress(sys.stderr)
+    # The others go on without this site, so it has nothing to save.
+    stopping = raise_on_stop_signals("stopped; the same command joins again")
+    try:
+        with stopping, keep_compiled(join_options.run_dir):
+            result, num_bytes = join_study(invitation, name, join_options, progress)
+    except DeclinedError:
+        if not dry_run:
+            raise
+        print_note("nothing about the data was sent; to take part, join again")
+        return
+    print_note(f"{format_bytes(num_bytes)} have left this site during the run")
+    print_result(name, result, {}, output_format)
+
+
+def _ask(earlier_how: str | None) -> str:
+    """Returns how the site agrees without --yes, or raises `DeclinedError`."""
+    from diamond.runtime.federation.protocol import DeclinedError
+
+    if sys.stdin is not None and sys.stdin.isatty():
+        if not click.confirm("\ntake part?", err=True):
+            raise DeclinedError("declined; nothing about the data was sent")
+        return ASKED
+    # A service that restarts `join` must not widen what a person has agreed to.
+    if earlier_how in (ASKED, BY_FLAG):
+        raise DeclinedError(
+            "this differs from what the site has agreed to, and none of it was sent: "
+            "join in a terminal, or with --yes"
+        )
+    return UNASKED
+
+
+def _name_account() -> str:
+    user = str(os.getuid())
+    with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
+        user = getpass.getuser()
+    return f"{user}@{platform.node()}"
+
+
+def _load_served_scheme(text: str, policy: Policy | None) -> Scheme:
+    """Returns the scheme, or raises `SchemeError` if it is invalid or not allowed."""
+    from diamond.dsl.diagnostics.source import Source
+    from diamond.dsl.load import load_source
+
+    # The text is shown on a terminal, which escape codes could rewrite.
+    if not text.replace("\n", "").isprintable():
+        raise SetupError("the coordinator's scheme has control characters")
+    source = Source("<the coordinator's scheme>", text)
+    scheme, _, source_map = load_source(source, ())
+    if violations := find_policy_violations(scheme, source_map, policy):
+        raise SchemeError(violations, source)
+    return scheme

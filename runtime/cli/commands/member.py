@@ -1,0 +1,96 @@
+"""`diamondc member`: the worker process of `diamondc launch --engine actors`.
+
+A *member* trains one replica of the outermost mesh axis with an independent JAX
+program. It synchronizes with the other members through the launching process, the
+*coordinator*, which it locates from environment variables. The command is internal and
+hidden from the help.
+"""
+
+import os
+import platform
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_error
+from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.failures import (
+    DataError,
+    Failure,
+    InvalidSchemeError,
+    PeerLostError,
+)
+from diamond.runtime.processes.peer_failure import die_with_parent
+from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.system.libraries import explain_library_errors
+from diamond.runtime.system.plugin_errors import as_plugin_failure
+
+
+@click.command(hidden=True)
+@options.scheme_file
+@options.out
+@click.option(
+    "--scheme", "scheme_text", required=True, help="Source text of the scheme."
+)
+@plugins
+@click.option(
+    "--parent", "parent_pid", type=int, required=True, help="Exit when this PID dies."
+)
+@click.option("--patience", type=float, help="Time limit per round, in seconds.")
+def member(
+    file: str, out: Path, scheme_text: str, parent_pid: int, patience: float | None
+) -> int:
+    """Train one replica, synchronizing through the coordinator."""
+    die_with_parent(parent_pid)
+    from diamond.runtime.actors.messages import Message
+    from diamond.runtime.actors.transports.interface import WatchdogLink
+    from diamond.runtime.actors.transports.processes import connect_to_coordinator
+
+    # Connect before the slow imports and compilation, so that the coordinator knows
+    # that this process is alive and can be told about setup failures.
+    with connect_to_coordinator(os.environ) as link:
+        link.send(
+            Message({"kind": "running", "host": platform.node(), "pid": os.getpid()})
+        )
+        try:
+            # On a cluster, this host's libraries may differ from the coordinator's.
+            with explain_library_errors():
+                from diamond.dsl.load import load_text
+                from diamond.dsl.vocabulary.queries.members import count_member_devices
+                from diamond.runtime.actors.job import Job
+                from diamond.runtime.actors.roles import compile_member
+                from diamond.runtime.assembly.session import open_session
+                from diamond.runtime.devices import prepare_devices
+                from diamond.runtime.storage.run_layout import RunDirectory
+
+            scheme, _ = load_text(scheme_text, f"{out}/scheme")
+            num_devices = count_member_devices(scheme)
+            devices = prepare_devices(num_devices, precision=scheme.train.precision)
+            # The scheme arrives as text. `file` only anchors its relative data paths.
+            session = open_session(scheme, Path(file).parent, engine=None, run_dir=out)
+            job = Job(session, RunDirectory(out))
+            job.store.load_checksums()
+            train = compile_member(job, devices)
+            train(job, WatchdogLink(link, patience) if patience else link)
+        except ConnectionError:
+            return PeerLostError.exit_code  # The coordinator ended the run or died.
+        except Exception as error:
+            failure: Exception | None = as_plugin_failure(error)
+            # After a plugin's `OSError`, a new member may fare better.
+            is_plugin = isinstance(failure, InvalidSchemeError)
+            failure = failure if is_plugin else error
+            if not isinstance(failure, Failure):
+                raise
+            reason, code = str(failure), failure.exit_code
+            if is_private := is_plugin or isinstance(failure, DataError):
+                # The text may quote a site's private rows, so it stays here. It is
+                # printed first, since the coordinator answers by ending this process.
+                print_error(reason)
+                subject = "run a plugin" if is_plugin else "read its data"
+                reason = f"a member could not {subject}; {SEE_ITS_OUTPUT}"
+            link.send(Message({"kind": "fail", "reason": reason, "code": code}))
+            if is_private:
+                return code
+            raise
+    return 0

@@ -1,0 +1,130 @@
+"""`diamondc new`: writes a small project that trains as it is."""
+
+import contextlib
+import importlib.util
+import os
+import re
+import shlex
+from pathlib import Path
+
+import click
+
+from diamond.dsl.vocabulary.base.constraints import to_identifier
+from diamond.runtime.cli import options
+from diamond.runtime.cli.new_templates import TEMPLATES, Files, render_project
+from diamond.runtime.cli.output import print_note
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.system.extras import format_extra_command
+
+EPILOG = "\n".join(
+    [
+        "\b",
+        "Templates:",
+        *(f"  {name:<11}{template.summary}" for name, template in TEMPLATES.items()),
+        "",
+        options.format_examples(
+            "diamondc new first",
+            "diamondc new my-study --template two-sites",
+            "diamondc new . --template text",
+        ),
+    ]
+)
+
+REAL_SITES = """
+`run` simulates the sites. With real ones, which need the extra `sites`, use:
+  as the coordinator  diamondc serve {name}.diamond --listen HOST:PORT --out runs/served
+  for each site N     diamondc invite runs/served --site N > invitation.txt
+  at that site        diamondc join invitation.txt --policy policy.diamond
+A site's policy.diamond is its budget: policy {{ epsilon = 8; delta = 1e-4 }}"""
+
+
+@click.command(epilog=EPILOG)
+@click.argument("name", type=click.Path(file_okay=False))
+@click.option(
+    "--template",
+    type=click.Choice(list(TEMPLATES)),
+    default="digits",
+    show_default=True,
+    help="The kind of project.",
+)
+def new(name: str, template: str) -> None:
+    """Write a small project to start from.
+
+    Creates the directory NAME with a scheme and its data, and prints the commands to
+    try next. The scheme is named after the directory: my-study gets my_study.diamond.
+    The directory may exist, but no file is ever overwritten.
+    """
+    scheme_name = _derive_scheme_name(name)
+    directory = to_local_path(name)
+    files = render_project(template, scheme_name)
+    _write_new_files(directory, files)
+    for path in files:
+        click.echo(f"wrote {click.format_filename(directory / path)}")
+    if name in TEMPLATES and name != template:
+        print_note(
+            f"this is the template {template}; --template {name} selects that one"
+        )
+    if TEMPLATES[template].is_for_sites:
+        click.echo(REAL_SITES.format(name=scheme_name))
+    click.echo("\nNext:")
+    for command in _list_next_commands(directory, scheme_name, template):
+        click.echo(f"  {command}")
+
+
+def _derive_scheme_name(directory: str) -> str:
+    """Returns a name that the language accepts, from a directory's last component."""
+    if not directory or not directory.isprintable():
+        raise SetupError(
+            f"{directory!r} cannot name a project: choose a name such as my-study"
+        )
+    # Unlike `Path.resolve`, this keeps the name of a symbolic link.
+    last = Path(os.path.abspath(directory)).name  # noqa: PTH100
+    if last.endswith(".diamond"):
+        raise SetupError(
+            f"{directory} would be a directory, not a scheme: leave out `.diamond`"
+        )
+    if not re.search("[A-Za-z0-9]", last):
+        raise SetupError(
+            f"the scheme is named after the directory {directory}, which needs an "
+            "ASCII letter or digit: choose a name such as my-study"
+        )
+    return to_identifier(last)
+
+
+def _write_new_files(directory: Path, files: Files) -> None:
+    """Creates all of the files or, after an error, none of them."""
+    paths = {directory / name: data for name, data in files.items()}
+    if existing := [str(path) for path in paths if os.path.lexists(path)]:
+        raise SetupError(
+            f"nothing was written, because that would overwrite {', '.join(existing)}: "
+            "choose another name"
+        )
+    with contextlib.ExitStack() as undo:
+        for path, data in paths.items():
+            with wrap_os_errors(f"{path} cannot be written"):
+                for parent in reversed(path.parents):
+                    if not parent.exists():
+                        parent.mkdir()
+                        undo.callback(parent.rmdir)
+                with path.open("xb") as file:
+                    undo.callback(path.unlink)
+                    file.write(data)
+        undo.pop_all()
+
+
+def _list_next_commands(directory: Path, scheme_name: str, template: str) -> list[str]:
+    """Returns shell commands that install what is missing and use the project."""
+    row = TEMPLATES[template]
+    commands = []
+    if row.optional_module and importlib.util.find_spec(row.optional_module) is None:
+        install = format_extra_command(row.extra)
+        commands.append(f"{install}  # this template needs {row.optional_module}")
+    if directory != Path():
+        # `cd` would take a leading dash for an option.
+        prefix = "./" if str(directory).startswith("-") else ""
+        commands.append(shlex.join(["cd", f"{prefix}{directory}"]))
+    if row.download:
+        commands.append(row.download)
+    names = {"file": f"{scheme_name}.diamond", "name": scheme_name}
+    return commands + [f"diamondc {line.format(**names)}" for line in row.commands]

@@ -1,0 +1,79 @@
+"""`diamondc plot`: plots the loss or another metric of one or more runs.
+
+The curves are read from the metrics log of each run directory and drawn by
+`runtime.monitoring.plot`. matplotlib is an optional dependency, so that module is only
+imported when the command runs.
+"""
+
+from importlib import import_module
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
+
+
+def prepare_chart(path: Path, command: str) -> Path:
+    """Like `check_chart_path`, but says how to install matplotlib if it is missing."""
+    try:
+        import_module("diamond.runtime.monitoring.plot")
+        from diamond.runtime.cli.chart_files import check_chart_path
+    except ImportError as error:
+        raise SetupError(
+            "plotting requires matplotlib: install it with "
+            f"`{format_extra_command('plot')}`"
+        ) from error
+    return check_chart_path(path, command)
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc plot runs/digits --to digits.png",
+        "diamondc plot runs/dense runs/int8 runs/local --to runs.pdf",
+        "diamondc plot runs/digits --metric accuracy --to accuracy.png",
+        "diamondc plot runs/* --axis host --to runs.svg",
+    )
+)
+@options.runs
+@click.option(
+    "--to",
+    required=True,
+    type=options.LocalPath(dir_okay=False),
+    metavar="FILE",
+    help="The image file to write: .png, .pdf or .svg.",
+)
+@click.option(
+    "--axis",
+    metavar="NAME",
+    help="The mesh axis whose traffic is plotted; by default, the outermost axis with "
+    "any traffic.",
+)
+@click.option(
+    "--metric",
+    default="loss",
+    metavar="NAME",
+    help="Any value that the runs log or evaluate; by default, the loss.",
+)
+def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> None:
+    """Plot the loss or another metric of one or more runs.
+
+    Each RUN is a run directory; by default, all in runs/. The metric is plotted against
+    steps, wall-clock time and bytes sent per device. A star marks the best checkpoint
+    if train.keep tracks one. Requires the extra `plot`.
+
+    A curve of more than 600 points is thinned to the lowest and the highest value of
+    each stretch of steps, here and in a report.
+    """
+    to = prepare_chart(to, "plot")
+    from diamond.dsl.diagnostics.wording import format_count
+    from diamond.runtime.monitoring.plot import plot_runs
+    from diamond.runtime.training.saving.run_directory import list_runs
+
+    run_dirs = runs or list_runs(Path("runs"))
+    left_out = plot_runs(run_dirs, to, axis, metric)
+    for name in left_out:
+        click.echo(f"note: {name} has no value of `{metric}`", err=True)
+    num_plotted = len(run_dirs) - len(left_out)
+    click.echo(f"plotted {format_count(num_plotted, 'run')} in {to}")

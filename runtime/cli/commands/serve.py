@@ -1,0 +1,106 @@
+"""`diamondc serve`: the coordinator of sites that share only the internet."""
+
+import sys
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
+from diamond.runtime.cli.scheme import load_scheme
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc serve study.diamond --listen 0.0.0.0:8443 --out runs/study",
+        "diamondc serve study.diamond --listen 0.0.0.0:8443 --min-sites 3",
+    )
+)
+@options.scheme_file
+@click.option(
+    "--listen",
+    required=True,
+    metavar="HOST:PORT",
+    help="Address of the one port that the sites connect to; 0.0.0.0 as HOST means all "
+    "of this machine's addresses.",
+)
+@options.out
+@click.option(
+    "--min-sites",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Fewest sites with which training starts and goes on; by default, all start "
+    "it and a majority goes on.",
+)
+@click.option(
+    "--refit",
+    is_flag=True,
+    help="Fit a finished model that learns by sums again, on the sites' present rows.",
+)
+@options.heartbeat
+@click.option(
+    "--patience",
+    type=click.FloatRange(min=0, min_open=True),
+    default=3600,
+    show_default=True,
+    metavar="SECONDS",
+    help="Time after which a site that is connected but does not answer is dropped.",
+)
+@options.overrides
+@plugins
+@options.output_format
+@options.tensorboard
+def serve(
+    file: str,
+    listen: str,
+    out: Path | None,
+    min_sites: int | None,
+    refit: bool,
+    heartbeat_timeout: int,
+    patience: float,
+    overrides: tuple[str, ...],
+    output_format: str,
+    tensorboard: bool,
+) -> None:
+    """Coordinate a scheme that sites train on their own data.
+
+    The sites are the members of the outermost mesh axis. Each gets an invitation from
+    `diamondc invite`, and connects with `diamondc join`. This machine needs no data. It
+    sees each site's updates, and has the model at the end.
+
+    Ctrl-C has the sites save, and stops. After that or a crash, the same command
+    resumes, and the sites return by themselves. Requires the extra `sites`.
+    """
+    from diamond.runtime.federation.network.extra import require_extra
+
+    require_extra()
+    scheme, source_map = load_scheme(file, overrides)
+    run_dir = out or Path("runs") / scheme.name
+    with freeze_imports():
+        from diamond.runtime.cli.result import print_result
+        from diamond.runtime.console.progress_bar import open_progress
+        from diamond.runtime.federation.coordinator.serve import (
+            ServeOptions,
+            serve_sites,
+        )
+        from diamond.runtime.federation.protocol import digest_plugins
+        from diamond.runtime.monitoring.tensorboard import (
+            tensorboard as open_tensorboard,
+        )
+
+    serve_options = ServeOptions(
+        root=Path(file).parent,
+        run_dir=run_dir,
+        listen=listen,
+        min_sites=min_sites,
+        timeout=heartbeat_timeout,
+        patience=patience,
+        refits=refit,
+        plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
+        log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,
+    )
+    progress = open_progress(sys.stderr)
+    with source_map.locate_errors():
+        study, result = serve_sites(scheme, serve_options, progress)
+    print_result(scheme.name, result, study.session.plan.wire_bytes(), output_format)

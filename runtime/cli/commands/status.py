@@ -1,0 +1,116 @@
+"""`diamondc status`: prints the progress of training runs as a table or as JSON.
+
+`runtime.monitoring.status` reads everything from the run directories, without
+contacting the training processes. The command therefore also works for finished runs
+and for runs on other hosts that share the file system.
+"""
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_json
+
+if TYPE_CHECKING:
+    from diamond.runtime.monitoring.status import RunStatus
+
+COLUMNS = ["run", "state", "step", "loss", "held out", "examples/s", "left", "saved"]
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc status",
+        "diamondc status runs/digits runs/two_sites",
+        "watch diamondc status",
+        "diamondc status runs/digits --format json | jq .[0].seconds_left",
+    )
+)
+@options.runs
+@options.output_format
+def status(runs: tuple[Path, ...], output_format: str) -> None:
+    """Show the progress of runs.
+
+    Each RUN is a run directory; by default, all in runs/. A row shows the step, loss,
+    latest evaluation, throughput, remaining time and latest checkpoint. The state is
+    `training` while a process on any host is training in the directory, and `waiting`
+    while `serve` or `join` waits for others. A run of --engine actors or of serve also
+    gets a line about its members, and a private run its promise.
+
+    A run is `stopped` after an interruption or a failure, `restarting` while `launch`
+    restarts its processes, and `finished early` if `patience` ended it. For actors, the
+    JSON output has `members`, with each one's `state` (`awaited`, `present` or `lost`),
+    `since_step` and `times_lost`.
+    """
+    # Deferred because `diamondc --help` imports every subcommand's module.
+    from diamond.dsl.diagnostics.wording import format_table
+    from diamond.runtime.monitoring.status import read_status
+    from diamond.runtime.privacy.promise import TITLE, format_promise
+    from diamond.runtime.training.saving.run_directory import list_runs
+
+    statuses = [read_status(run_dir) for run_dir in runs or list_runs(Path("runs"))]
+    if output_format == "json":
+        print_json([asdict(run_status) for run_status in statuses])
+    else:
+        click.echo("\n".join(format_table([COLUMNS, *map(_format_row, statuses)])))
+        for run_status in statuses:
+            if run_status.members:
+                click.echo(_describe_members(run_status))
+            if run_status.masked:
+                click.echo(_describe_masks(run_status))
+            if lines := format_promise(run_status.privacy or {}):
+                click.echo("\n  ".join([f"{run_status.run}: {TITLE}", *lines]))
+
+
+def _format_row(run_status: "RunStatus") -> list[str]:
+    """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
+    from diamond.runtime.console.progress import format_duration
+
+    total = "" if run_status.steps is None else f"/{run_status.steps:,}"
+    metrics = (
+        f"{name} {_format_number(value)}"
+        for name, value in run_status.evaluation.items()
+    )
+    seconds_left = run_status.seconds_left
+    return [
+        run_status.run,
+        run_status.state,
+        f"{run_status.step:,}{total}",
+        _format_number(run_status.loss),
+        "  ".join(metrics) or "-",
+        _format_number(run_status.examples_per_second, ",.0f"),
+        "-" if seconds_left is None else format_duration(seconds_left),
+        _format_number(run_status.checkpoint, ","),
+    ]
+
+
+def _describe_members(run_status: "RunStatus") -> str:
+    """Returns a line that counts the members that are present, and names the others."""
+    members = run_status.members
+    absent = []
+    for member in members:
+        subject = f"{member.rank} ({member.name})" if member.name else member.rank
+        if member.state == "lost":
+            absent.append(f"{subject} was lost at step {member.since_step:,}")
+        elif member.state == "connected":
+            absent.append(f"{subject} is connected, and has yet to agree")
+        elif member.state == "awaited":
+            absent.append(f"{subject} is awaited")
+    verb = "are" if run_status.process else "were last"
+    count = f"{len(members) - len(absent)} of {len(members)} members {verb} present"
+    return f"{run_status.run}: " + "; ".join([count, *absent])
+
+
+def _describe_masks(run_status: "RunStatus") -> str:
+    """Returns a line about a served run with masked sums."""
+    code = f", among the sites with the code {run_status.roster}"
+    return (
+        f"{run_status.run}: exchanges, losses, metrics and moments are masked"
+        f"{code if run_status.roster else ''}; numbers of rows and names are not"
+    )
+
+
+def _format_number(value: float | None, spec: str = ".4g") -> str:
+    return "-" if value is None else format(value, spec)

@@ -1,1 +1,0 @@
-"""Tabular datasets from Parquet, Arrow, CSV, JSON Lines and libsvm files."""

@@ -1,0 +1,1 @@
+"""The coordinator of a served run, or `diamondc serve`. Start with `serve.py`."""

@@ -1,0 +1,65 @@
+"""Keeps the pieces of a site that is ahead of its group, in little memory.
+
+Adding them up as they come would make the rounding depend on the network. Holding the
+site back would make it as late as the slowest, which defeats a quorum.
+"""
+
+import contextlib
+import io
+import tempfile
+from collections import deque
+from pathlib import Path
+
+from diamond.runtime.actors.messages import Message, decode_message, encode_message
+from diamond.runtime.failures import RunError, wrap_os_errors
+
+
+class Backlog:
+    """A queue of messages, which wait on disk once `max_bytes` are in memory.
+
+    The file is in `folder` and has no name, so not even a crash leaves it behind.
+    """
+
+    def __init__(self, max_bytes: int, folder: Path | None) -> None:
+        self._room, self._folder = max_bytes, folder
+        self._entries: deque[Message | int] = deque()  # or the offset in the file
+        self._file: io.FileIO | None = None
+
+    def append(self, message: Message) -> None:
+        """Adds a message, which stays in memory if the disk is full."""
+        if self._room <= 0:
+            with contextlib.suppress(OSError):
+                self._entries.append(self._write(message))
+                return
+        self._room -= sum(array.nbytes for array in message.arrays)
+        self._entries.append(message)
+
+    def pop(self) -> Message:
+        """Removes and returns the oldest message, or raises `RunError`."""
+        entry = self._entries.popleft()
+        if isinstance(entry, Message):
+            self._room += sum(array.nbytes for array in entry.arrays)
+            return entry
+        with (
+            wrap_os_errors(f"cannot read a temporary file in {self._folder}", RunError),
+            self._open() as file,
+        ):
+            file.seek(entry)
+            return decode_message(file.readinto, lambda header, layouts: None)
+
+    def close(self) -> None:
+        """Frees the disk."""
+        if self._file is not None:
+            self._file.close()
+
+    def _write(self, message: Message) -> int:
+        with self._open() as file:
+            offset = file.seek(0, io.SEEK_END)
+            file.writelines(encode_message(message))
+        return offset
+
+    def _open(self) -> io.BufferedRandom:
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
+        # A lasting buffer would try a failed write again before every read.
+        return open(self._file.fileno(), "r+b", closefd=False)

@@ -1,0 +1,66 @@
+"""What a coordinator does when a site comes late, or returns with other data.
+
+Before the first checkpoint, all sites describe their data anew. So they do for a model
+that learns by sums, whose passes must all have the same rows. Any other run keeps the
+scaling and the levels that its weights have learned, and the site has to fit those.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.federation.record import Record
+from diamond.runtime.tables.scans import to_scan
+from diamond.runtime.tables.sites import comparison
+from diamond.runtime.tables.wildcards import select_columns
+
+ADDED, CHANGED = "was added", "has changed its data or its folder"
+
+
+class RestartError(Exception):
+    """The record was restarted. Has the cause, and the port to serve it on again."""
+
+
+def must_restart(scheme: Scheme, record: Record) -> bool:
+    """Returns whether other rows send the run back to its first step."""
+    return not record.saved or find_regime(scheme.model).step_reads_all_rows
+
+
+def review_table(
+    config: Table, first: list[Any], record: Record, site: int, scan: Any
+) -> Iterator[str]:
+    """Yields warnings about a table that is not among the `first`, as phrases.
+
+    Raises:
+        ValueError: If it has a new class, or a column fits no table so far.
+    """
+    known = {int(other): each for other, each in record.scans.items() if each}
+    # Where the first tables were not compared, this one may have trained already.
+    is_stored = site in known and len(known[site]) < len(scan)
+    merged = {other: each for other, each in enumerate(first) if each}
+    encoded = comparison.tabulate(merged | {-1: scan})
+    columns = comparison.tabulate(known | {-1: scan})
+    accepted = select_columns(config.may_differ, columns)
+    for name, by_site in columns.items():
+        conflict = comparison.make_judge(by_site)
+        own = by_site.pop(-1, comparison.Column())
+        told = {other: x for other, x in by_site.items() if x.labels or x.scale}
+        if not told:
+            continue
+        other = site if site in told else min(told)
+        subject = "before" if other == site else f"site {other}"
+        phrase = f"has `{name}` as {own}, but {subject} as {told[other]}"
+        fits = not all(conflict(own, x) for x in told.values())
+        if not (fits or is_stored or name in accepted):
+            raise ValueError(f"{phrase}: {comparison.WAY_OUT}")
+        if conflict(own, told[other]) or own.is_unlike(told[other]):
+            yield phrase
+    for name, by_site in encoded.items():
+        labels = by_site.pop(-1, comparison.Column()).labels
+        if new := labels.difference(*(x.labels for x in by_site.values())):
+            listing = comparison.format_labels(new)
+            phrase = f"has {listing} in `{name}`, which the run began without"
+            if name == to_scan(scan).layout.target:
+                raise ValueError(f"{phrase}: recode or omit those rows, or start anew")
+            yield f"{phrase}: those rows count as having no `{name}`"

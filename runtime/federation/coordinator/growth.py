@@ -1,0 +1,63 @@
+"""Lets a served run go on with more sites than it began with."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.data.sites.summaries import combine
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.coordinator.changes import ADDED, must_restart
+from diamond.runtime.federation.protocol import SCAN, SUMMARY
+from diamond.runtime.federation.record import Record
+from diamond.runtime.training.saving.run_store import WAY_OUT
+
+
+def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity.Meta:
+    """Returns `saved` with the number of sites of `scheme`, and the batch for them."""
+    axis = scheme.mesh[0]
+    if saved.get("mesh", {}).get(axis.name, axis.size) == axis.size:
+        return saved
+    old: Any = identity.read_saved_scheme(saved, run_dir)
+    old = replace(old, mesh=(axis, *old.mesh[1:]))
+    if hasattr(old.data, "batch") and (batch := getattr(scheme.data, "batch", None)):
+        old = replace(old, data=replace(old.data, batch=batch))
+    fields = identity.describe_run(old, "mesh", {})["fields"]
+    return saved | {
+        "fields": saved["fields"] | {x: fields[x] for x in ("mesh", "data")}
+    }
+
+
+def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
+    """Makes room in a record that has checkpoints, and still has the former scheme.
+
+    Raises:
+        SetupError: If the scheme has fewer sites, or differs in more than its batch.
+    """
+    old = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+    before, after = record.meta["mesh"][old.mesh[0].name], scheme.mesh[0].size
+    if is_masked(old):
+        raise SetupError(
+            f"{run_dir} has masked sums over {before} sites, and sums over other sites "
+            f"would differ from them by a site's values; {WAY_OUT}"
+        )
+    if after < before or not has_private_files(scheme):
+        raise SetupError(
+            f"{run_dir} has a run with another number of sites, which can only grow, "
+            f"and only under `partition = files`; {WAY_OUT}"
+        )
+    saved, current = (identity.describe_run(x, "mesh", {}) for x in (old, scheme))
+    current["way_out"] = WAY_OUT
+    identity.check_identity(resize_meta(saved, scheme, run_dir), current)
+    for site in range(before, after):
+        record.add_change(site, ADDED)
+        record.scans.setdefault(str(site), [])
+    if must_restart(scheme, record):
+        record.restart()
+    elif SUMMARY in record.gathered:  # The weights have room for no more.
+        record.meta["classes"] = combine(record.gathered[SUMMARY])[1]
+    # The scans keep the scaling as it is. Counts and shapes are gathered again.
+    scans = record.gathered.get(SCAN)
+    record.gathered = {SCAN: [*scans, *[None] * after][:after]} if scans else {}

@@ -1,0 +1,169 @@
+"""The end of a served run: the model comes to the coordinator, and goes to all sites.
+
+Sites that saved its step have it already. One that was late, away or invited since
+fetches it, also from a coordinator that is started again on the finished run.
+"""
+
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from diamond.dsl.vocabulary.queries.members import count_witnesses
+from diamond.runtime.actors.event_loop import POLL_SECONDS
+from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.rounds.witnesses import take_medians
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.disclosure import list_disclosures
+from diamond.runtime.federation.expectations import Expected
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.results import RESULT_KEYS, get_model_step
+from diamond.runtime.federation.study import Study
+from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
+
+AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
+# What a site is doing, besides the kind of the message whose answer it awaits.
+_TOLD, _UPLOADING = "told", "uploading"
+_SIZE_FIELD = {"inputs": partial(protocol.is_count, limit=MAX_INPUTS_BYTES)}
+
+
+class Handover:
+    """Serves the sites once training has ended.
+
+    Args:
+        study: What was trained.
+        reception: Delivers the sites' messages. Its record has the result.
+        run: The coordinator's run directory.
+    """
+
+    def __init__(self, study: Study, reception: Reception, run: RunDirectory) -> None:
+        self._study, self._reception, self._run = study, reception, run
+        self._record = record = reception.record
+        assert record.result is not None
+        self._note = reception.note
+        self._models = ModelStore(study, run, reception.note, list_disclosures(study))
+        self._step = get_model_step(record.result)
+        finish = {key: record.result[key] for key in RESULT_KEYS}
+        finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}
+        self._finish = Message(finish)
+        self._states: dict[int, str] = {}  # by connection
+        self._asked_at: dict[int, float] = {}
+        self._input_sizes: dict[int, int] = {}  # of the JSON that goes with the model
+        self._uploads: dict[int, tuple[Sequence[Array], bytes]] = {}  # by site
+
+    def run(self, should_stop: Callable[[], bool], patience: float) -> None:
+        """Returns once all admitted sites have the model, or have stayed away.
+
+        A connected site is dropped if it owes an answer for `patience` seconds.
+        """
+        list_sites, label = self._reception.hub.list_sites, self._reception.label
+        last_seen, has_noted, refused = time.monotonic(), False, set[int]()
+        while not should_stop():
+            missing = list_sites() - {*self._record.served, *refused}
+            if self._reception.guests:
+                last_seen = time.monotonic()
+            elif not missing or time.monotonic() > last_seen + AWAY_SECONDS:
+                break
+            connected = {guest.site for guest in self._reception.list_ready()}
+            if not has_noted and (away := sorted(missing - connected)):
+                has_noted = True
+                names = label(*away)
+                self._note(f"training has ended; waiting for site {names}, or Ctrl-C")
+            self._drop_hung_sites(patience)
+            refused |= self._answer_sites(missing)
+            self._receive()
+        if not self._record.has_model:
+            self._note(
+                f"warning: the model of step {self._step:,} is not saved here: the "
+                "sites that have it are away, or their policies have no room to send it"
+            )
+        if left := sorted(list_sites().difference(self._record.served)):
+            names = label(*left)
+            self._note(f"the model has not reached site {names}: serve again for that")
+
+    def _drop_hung_sites(self, patience: float) -> None:
+        now = time.monotonic()
+        for guest in list(self._reception.guests.values()):
+            asked_at = self._asked_at.setdefault(guest.connection, now)
+            is_waiting = self._states.get(guest.connection) in protocol.OFFERS
+            if now > asked_at + patience and not (is_waiting or guest.dropped_for):
+                self._reception.drop(guest, protocol.describe_silence(patience))
+
+    def _answer_sites(self, missing: set[int]) -> set[int]:
+        """Answers whom it can, and returns the sites that will get no model."""
+        by_state: dict[str | None, list[Guest]] = {}
+        for guest in self._reception.list_ready():
+            by_state.setdefault(self._states.get(guest.connection), []).append(guest)
+        holders, askers = (by_state.get(kind, []) for kind in protocol.OFFERS)
+        unheard = [guest for guest in holders if guest.site not in self._uploads]
+        for guest in by_state.get(None, []):
+            # A late site may also have more on its way.
+            guest.owed.allow(Expected(protocol.HAS_MODEL, _SIZE_FIELD))
+            guest.owed.allow(Expected(protocol.SEND_MODEL))
+            self._send(guest, self._finish)
+        if self._record.has_model:
+            for guest in holders:
+                self._dismiss(guest)
+            for guest in askers:
+                model = self._models.read_model(self._step) or ()
+                self._send(guest, Message({"kind": protocol.MODEL}, model))
+        elif unheard and _UPLOADING not in by_state:
+            inputs = "uint8", (self._input_sizes[unheard[0].connection],)
+            upload = Expected(
+                protocol.MODEL, {}, [*self._study.replica_layouts, inputs]
+            )
+            unheard[0].owed.expect_one_of(upload, Expected(protocol.DECLINE))
+            self._send(unheard[0], Message({"kind": protocol.SEND_MODEL}), _UPLOADING)
+        elif missing <= {x.site for x in askers + holders}:  # Nobody else can bring it.
+            for guest in holders:
+                self._dismiss(guest)
+            for guest in askers:
+                self._send(guest, Message({"kind": protocol.DECLINE}))
+            return {guest.site for guest in askers}
+        return set()
+
+    def _send(self, guest: Guest, message: Message, state: str = _TOLD) -> None:
+        self._states[guest.connection] = state
+        self._asked_at[guest.connection] = time.monotonic()
+        self._reception.send(guest, message)
+
+    def _dismiss(self, guest: Guest) -> None:
+        self._record.served = sorted({*self._record.served, guest.site})
+        self._reception.save_record()
+        self._send(guest, Message({"kind": protocol.BYE}))
+
+    def _save_model(self, guest: Guest, model: Sequence[Array], text: bytes) -> None:
+        try:
+            check_type(dict, parse_json(text))
+        except (ValueError, TypeError):
+            self._reception.drop(guest, "sent a model with malformed preprocessing")
+            return
+        self._uploads[guest.site] = model, text
+        if len(self._uploads) < count_witnesses(self._study.session.scheme):
+            self._states[guest.connection] = protocol.HAS_MODEL
+            return
+        models, texts = zip(*self._uploads.values(), strict=True)
+        self._uploads.clear()
+        inputs = check_type(dict, parse_json(statistics.mode(texts)))
+        if self._reception.tokenizer:  # A site sends only one that differs from it.
+            inputs.setdefault("tokenizer", self._reception.tokenizer)
+        self._models.write_model(self._step, take_medians(models), self._step)
+        self._run.write_inputs({**inputs, **self._study.session.inputs})
+        self._record.has_model = True
+        self._dismiss(guest)
+
+    def _receive(self) -> None:
+        match self._reception.receive(POLL_SECONDS):
+            case guest, Message() as ready if ready.kind == READY:
+                self._reception.admit(guest, ready, self._study)
+            case guest, Message({"kind": kind} as offer) if kind in protocol.OFFERS:
+                self._states[guest.connection] = kind
+                self._input_sizes[guest.connection] = offer.get("inputs", 0)
+            case guest, Message({"kind": protocol.MODEL}, [*model, inputs]):
+                self._save_model(guest, model, inputs.tobytes())
+            case guest, Message({"kind": protocol.DECLINE}):
+                self._dismiss(guest)
+            case guest, str(reason) if guest.site not in self._record.served:
+                self._note(f"site {self._reception.label(guest.site)} {reason}")

@@ -1,0 +1,397 @@
+"""Receives sites at the coordinator, up to the point where they are ready to train.
+
+The coordinator has no data, so it can only plan once the sites have described theirs.
+It compares their tables first. See `changes.py` for descriptions that come later.
+"""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
+from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
+from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.actors.transports.interface import LossReason
+from diamond.runtime.assembly.sources import find_scan_format
+from diamond.runtime.data.sites.encodings import (
+    has_scans,
+)
+from diamond.runtime.data.sites.flow import FLOW
+from diamond.runtime.data.sites.summaries import combine
+from diamond.runtime.federation import protocol, summaries
+from diamond.runtime.federation.coordinator import changes
+from diamond.runtime.federation.expectations import (
+    EXPECT_READY,
+    Expectations,
+    Expected,
+    accept_any,
+    check_finite,
+)
+from diamond.runtime.federation.masks import totals
+from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
+from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.site.farewell import digest_tokenizer
+from diamond.runtime.federation.study import Study
+from diamond.runtime.hub.imported.folder import Listing
+from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.tables.sites.comparison import (
+    WAY_OUT,
+    compare_sites,
+    format_differences,
+)
+
+_EXPECT_HELLO = Expected(protocol.HELLO, {"version": accept_any})
+
+
+@dataclass
+class Guest:
+    """One connection of a site.
+
+    Attributes:
+        connection: Its number at the hub.
+        site: The index in its certificate.
+        owed: What it may send next.
+        awaits: SCAN or SUMMARY, while it waits for the other sites' values.
+        saved: Its `[step, history]` pairs, or None until it is ready.
+        dropped_for: Why it was dropped, after which its messages are ignored.
+        warnings: What it will be told of its data, with the answers.
+        offer: Its keys for the masks of the rounds after its latest READY.
+    """
+
+    connection: int
+    site: int
+    owed: Expectations = field(default_factory=lambda: Expectations(_EXPECT_HELLO))
+    awaits: str | None = None
+    saved: list[list[Any]] | None = None
+    dropped_for: LossReason = ""
+    warnings: list[str] = field(default_factory=list)
+    offer: list[str] = field(default_factory=list)
+
+
+class Reception:
+    """Checks every message of the sites, and answers those that precede training.
+
+    Args:
+        scheme: The scheme to serve.
+        record: Has the scheme's text, and receives the answers.
+        run_dir: Where `record` is saved.
+        plugins: Result of `digest_plugins`.
+        num_to_start: Sites with which the run may start, after a wait for the others.
+        note: Receives messages for the user.
+
+    Attributes:
+        hub: The listening port. The caller sets it, as the hub needs `check`.
+        listing: The files in `model_folder` that sites may fetch. The caller sets both.
+        tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
+        guests: The open connections, by number.
+        record: Also for those that serve the sites later, like `note`.
+        label: Returns sites' numbers with their names, which no other site is told.
+    """
+
+    hub: Hub
+    model_folder: Path
+    listing: Listing
+    tokenizer: str | None = None
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        record: Record,
+        run_dir: Path,
+        plugins: Mapping[str, str],
+        num_to_start: int,
+        note: Callable[[str], None],
+    ) -> None:
+        self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
+        self._num_sites, self.num_to_start = scheme.mesh[0].size, num_to_start
+        self._scheme, self.note = scheme, note
+        self.label = partial(label_sites, run_dir)
+        has_scan, self._has_table = has_scans(scheme), isinstance(scheme.data, Table)
+        kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
+        kinds[-1:-1] = totals.QUESTIONS if is_masked(scheme) else ()
+        fields = {"value": accept_any, "mark": lambda mark: type(mark) is str}
+        self._questions = [Expected(kind, fields) for kind in kinds]
+        self._values: dict[str, dict[int, Any]] = {kind: {} for kind in kinds}
+        self._deadlines: dict[str, float] = {}
+        self._answers = dict(record.gathered)
+        self.guests: dict[int, Guest] = {}
+        self._lock, self._closed = threading.Lock(), deque[int](maxlen=1024)
+
+    def check(
+        self, connection: int, site: int, header: dict[str, Any], layouts: Layouts
+    ) -> None:
+        """The hub's `CheckFn`."""
+        with self._lock:
+            if connection in self._closed:  # Its loss has overtaken this thread.
+                raise ValueError("is gone")
+            guest = self.guests.setdefault(connection, Guest(connection, site))
+        guest.owed.check(header, layouts)
+
+    def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
+        """Returns the next loss or message from READY on, or None if there was none."""
+        self._answer_questions()
+        event = self.hub.receive(timeout)
+        if event is None:
+            return None
+        connection, site, content = event
+        if isinstance(content, LossReason):
+            with self._lock:
+                self._closed.append(connection)
+                guest = self.guests.pop(connection, Guest(connection, site))
+            if guest.awaits:  # Its description must not be the standard for others.
+                self._values[guest.awaits].pop(site, None)
+            # A site that has failed may hang up before it is dropped.
+            reason = guest.dropped_for or content
+            if guest.saved is not None:
+                return guest, reason
+            self.note(f"site {self.label(site)} {reason}")
+            return None
+        guest = self.guests[connection]
+        if guest.dropped_for:
+            return None
+        try:
+            check_finite(content.header, content.arrays)
+            return None if self._handle(guest, content) else (guest, content)
+        except ValueError as error:
+            self.drop(guest, str(error))
+            return None
+
+    def save_record(self) -> None:
+        """Saves `record`, or raises `SetupError`."""
+        self.record.write(self._run_dir)
+
+    def send(self, guest: Guest, message: Message) -> None:
+        """Queues a message. Tell `guest.owed` first, since the answer may be quick."""
+        self.hub.send(guest.connection, message)
+
+    def drop(self, guest: Guest, reason: str) -> None:
+        """Ends a connection. `reason` is a phrase to follow "site N"."""
+        guest.dropped_for = clean_text(reason)
+        self.hub.drop(guest.connection, reason)
+
+    def admit(self, guest: Guest, ready: Message, study: Study) -> bool:
+        """Accepts a READY message, or drops a site that would train another model."""
+        if ready.header["digest"] != study.digest:
+            reason = (
+                "derives another model or length from the scheme than the coordinator"
+            )
+        elif not study.has_same_start(ready.header["start"]):
+            reason = (
+                "starts from other weights than the coordinator; use the same "
+                "pretrained files and version of JAX"
+            )
+        else:
+            guest.saved = ready.header["saved"]
+            return True
+        self.drop(guest, reason)
+        return False
+
+    def list_ready(self) -> list[Guest]:
+        """Returns the connections that have compiled their steps."""
+        guests = list(self.guests.values())  # The hub's threads add to the dict.
+        return [g for g in guests if g.saved is not None and not g.dropped_for]
+
+    def _handle(self, guest: Guest, message: Message) -> bool:
+        """Returns whether the message was one of those that precede training."""
+        match message.header:
+            case {"kind": protocol.FAIL, "cause": cause}:
+                raise ValueError(f"{protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
+            case {"kind": protocol.HELLO, "version": version}:
+                if version != (own := protocol.read_version()):
+                    raise ValueError(f"has another version of Diamond: install {own}")
+                self.note(f"site {self.label(guest.site)} has connected")
+                again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
+                guest.owed.expect_one_of(self._questions[0], *again)
+                header: dict[str, Any] = {"kind": protocol.SCHEME}
+                header |= {"text": self.record.scheme, "run": self.record.run}
+                header["format"] = self.record.format
+                header["restarts"] = self.record.num_restarts
+                if is_masked(self._scheme):
+                    guest.owed.allow(totals.EXPECT_KEYS)
+                if self.tokenizer:
+                    header["tokenizer"] = digest_tokenizer(self.tokenizer)
+                if self.listing:
+                    header["model"] = self.listing
+                    guest.owed.allow(expect_fetch(self.listing))
+                self.send(guest, Message({**header, "plugins": self._plugins}))
+            case {"kind": protocol.FETCH, "name": name, "start": start, "token": token}:
+                if not token:
+                    self.note(f"site {self.label(guest.site)} fetches the model")
+                piece = read_piece(self.model_folder / name, start)
+                guest.owed.allow(expect_fetch(self.listing, piece.header["token"]))
+                self.send(guest, piece)
+            case {"kind": protocol.SCAN | protocol.SUMMARY as kind, "value": value}:
+                self._take_value(guest, kind, value, message.header["mark"])
+                self._values[kind][guest.site], guest.awaits = value, kind
+                self._note_missing(kind)
+            case {"kind": kind, "value": value} if kind in totals.QUESTIONS:
+                totals.check_value(
+                    kind, value, self._answers, self._has_table, self.hub.port
+                )
+                self._values[kind][guest.site], guest.awaits = value, kind
+                self._note_missing(kind)
+            case {"kind": protocol.KEYS, "offer": offer}:
+                guest.offer = offer
+                guest.owed.allow(totals.EXPECT_KEYS)
+            case _:
+                return False
+        return True
+
+    def _take_value(self, guest: Guest, kind: str, value: Any, mark: str) -> None:
+        """Records a description, or raises `ValueError` or `RestartError`."""
+        record, site, config = self.record, guest.site, self._scheme.data
+        self._check_form(kind, value)
+        is_scan = kind == protocol.SCAN
+        latest, own = (record.scans, value) if is_scan else (record.marks, mark)
+        change = self._find_change(kind, site, latest.get(str(site)), own)
+        if change and record.result is not None:
+            advice = "serve with more `steps`, or for learning by sums with --refit"
+            self._warn(guest, f"{change}, but the run has ended without that: {advice}")
+            return
+        if change == changes.CHANGED and changes.must_restart(self._scheme, record):
+            record.add_change(site, change)
+            record.restart()
+            self.save_record()
+            raise changes.RestartError(
+                f"site {self.label(site)} {change}", self.hub.port
+            )
+        self._check_fit(kind, site, value)
+        if change and is_scan and isinstance(config, Table):
+            first = self._answers[kind]
+            for phrase in [*changes.review_table(config, first, record, site, value)]:
+                self._warn(guest, phrase)
+        if change:
+            record.add_change(site, change)
+            self._warn(guest, f"{change}; the run keeps its scaling and levels")
+        latest[str(site)] = own
+        if record.gathered:
+            self.save_record()
+
+    def _find_change(self, kind: str, site: int, before: Any, now: Any) -> str | None:
+        is_settled = kind in self._answers or self.record.saved
+        if not (is_settled and has_private_files(self._scheme)) or before is None:
+            return None
+        if not before:
+            return changes.ADDED
+        # A stored scan lacks the last entries.
+        return None if before == now[: len(before)] else changes.CHANGED
+
+    def _warn(self, guest: Guest, phrase: str) -> None:
+        if (text := clean_text(f"site {guest.site} {phrase}")) not in guest.warnings:
+            guest.warnings.append(text)
+            self.note(f"warning: site {self.label(guest.site)} {clean_text(phrase)}")
+
+    def _check_form(self, kind: str, value: Any) -> None:
+        if kind == protocol.SUMMARY:
+            summaries.check_summary(value, self._scheme)
+            return
+        try:
+            find_scan_format(self._scheme.data).check(value)
+        except ValueError as error:
+            raise ValueError("sent malformed statistics") from error
+
+    def _check_fit(self, kind: str, site: int, value: Any) -> None:
+        answers = self._answers.get(kind, ())
+        others = {other: x for other, x in enumerate(answers) if x} or {
+            other: x for other, x in self._values[kind].items() if other != site
+        }
+        for other, theirs in others.items():
+            if kind == protocol.SUMMARY:
+                difference = summaries.find_difference(value, theirs, other)
+            else:
+                difference = find_scan_format(self._scheme.data).compare(
+                    value, theirs, other
+                )
+            if difference:
+                raise ValueError(difference)
+        if kind != protocol.SUMMARY:
+            return
+        limit = combine(answers)[1] if answers else self.record.meta.get("classes")
+        if limit and (value["classes"] or 0) > limit:
+            raise ValueError("has a class that the run began without: start anew")
+
+    def _compare_tables(self) -> bool:
+        """Drops the sites that mean other things, and returns whether none does."""
+        scans = self._values[protocol.SCAN]
+        grave, doubts = compare_sites(scans, self._scheme.data, self.note, self.label)
+        for line in format_differences(grave, self.label):
+            self.note(line)
+        self.record.doubts = format_differences(doubts)
+        for guest in list(self.guests.values()):
+            own = [doubt for doubt in doubts if doubt.site == guest.site]
+            guest.warnings = format_differences(own)
+            if phrases := "; ".join(x.phrase for x in grave if x.site == guest.site):
+                scans.pop(guest.site, None)
+                guest.awaits = None
+                self.drop(guest, f"{clean_text(shorten(phrases, 300))}: {WAY_OUT}")
+        if grave:
+            self._note_missing(protocol.SCAN)
+        return not grave
+
+    def _note_missing(self, kind: str) -> None:
+        missing = [s for s in range(self._num_sites) if s not in self._values[kind]]
+        is_first = kind == self._questions[0].kind or self.record.saved
+        if missing and kind not in self._answers and is_first:
+            self.note(
+                f"waiting for site{'s' * (len(missing) > 1)} {self.label(*missing)}"
+            )
+
+    def _answer_questions(self) -> None:
+        following = [*self._questions[1:], EXPECT_READY]
+        for (kind, *_), then in zip(self._questions, following, strict=True):
+            if kind not in self._answers and not self._close_question(kind):
+                return
+            for guest in list(self.guests.values()):
+                if guest.awaits == kind:
+                    guest.awaits = None
+                    guest.owed.expect([then])
+                    changed = {change["site"] for change in self.record.changes}
+                    header: dict[str, Any] = {"kind": protocol.GATHERED}
+                    header["values"] = self._answers[kind]
+                    header["has_changed"] = guest.site in changed
+                    self.send(guest, Message(header | {"warnings": guest.warnings}))
+
+    def _close_question(self, kind: str) -> bool:
+        """Fixes the answer once all sites have sent a value, or enough have waited."""
+        values, now = self._values[kind], time.monotonic()
+        if len(values) < self.num_to_start:
+            return False
+        # Those that missed the first question are not awaited a second time.
+        first = self._values[self._questions[0].kind]
+        is_complete = len(values) == self._num_sites or (
+            values is not first and values.keys() >= first.keys()
+        )
+        deadline = self._deadlines.setdefault(kind, now + STARTUP_GRACE_SECONDS)
+        if not is_complete and now < deadline:
+            return False
+        sites = range(self._num_sites)
+        if kind in totals.QUESTIONS:
+            self._answers[kind] = totals.answer(kind, [values[site] for site in sites])
+            return True
+        if kind == protocol.SCAN:
+            if self._has_table and len(values) > 1 and not self._compare_tables():
+                del self._deadlines[kind]
+                return False
+            self.record.scans = {str(s): values.get(s, []) for s in sites}
+            # The other sites have no use for a profile.
+            values = {site: scan[:3] for site, scan in values.items()}
+        elif not self.record.saved:
+            self.record.marks |= {str(s): "" for s in sites if s not in values}
+        substitute = values[min(values)]
+        if kind == protocol.SUMMARY:  # A report must not show it as the absent site's.
+            substitute = {key: x for key, x in substitute.items() if key != FLOW}
+        self._answers[kind] = [values.get(s, substitute) for s in sites]
+        if kind == protocol.SUMMARY:
+            self.record.gathered = self._answers
+            self.save_record()
+        return True

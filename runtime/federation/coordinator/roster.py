@@ -1,0 +1,64 @@
+"""Follows how far each site has come, for `status` and for its invitation."""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime.actors.messages import READY, Layouts
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.storage.sites import write_presence
+from diamond.runtime.system.background import repeat_in_background
+
+POLL_SECONDS = 0.5  # between two looks for lost connections
+_AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, READY)
+
+
+class Roster:
+    """Watches the messages that a reception accepts."""
+
+    def __init__(
+        self, reception: Reception, authority: Authority, run_dir: Path, min_sites: int
+    ) -> None:
+        self._reception, self._authority = reception, authority
+        self._run_dir, self._min_sites = run_dir, min_sites
+        self._agreed: set[int] = set()  # connections
+        self._published: dict[int, bool] | None = None
+        self._lock = threading.Lock()
+
+    def check(
+        self, connection: int, site: int, header: dict[str, Any], layouts: Layouts
+    ) -> None:
+        """The hub's `CheckFn`."""
+        self._reception.check(connection, site, header, layouts)
+        if connection in self._agreed:
+            return
+        if header["kind"] in _AFTER_CONSENT:
+            self._authority.mark_invitation(site, "spent")
+            self._agreed.add(connection)
+            self._publish()
+        elif header["kind"] == protocol.HELLO:
+            self._authority.mark_invitation(site, "held")
+        elif header["kind"] == protocol.FAIL:
+            self._authority.mark_invitation(site, "returned")
+
+    @contextlib.contextmanager
+    def publishing(self) -> Iterator[None]:
+        """Keeps the file for `status` up to date during the `with` block."""
+        self._publish()
+        try:
+            with repeat_in_background(self._publish, POLL_SECONDS, ignore=OSError):
+                yield
+        finally:
+            write_presence(self._run_dir)
+
+    def _publish(self) -> None:
+        with self._lock:
+            guests = list(self._reception.guests.values())
+            agreed = {guest.site: guest.connection in self._agreed for guest in guests}
+            if agreed != self._published:
+                write_presence(self._run_dir, has_agreed=agreed, least=self._min_sites)
+                self._published = agreed

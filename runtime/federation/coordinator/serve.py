@@ -1,0 +1,356 @@
+"""Entry point of `diamondc serve`, the coordinator of sites that share no files.
+
+It has no data and no checkpoint but the final model. It learns the shapes from the
+sites, plans as they do, and leads them through rounds. See docs/guides/federation.md.
+"""
+
+import contextlib
+import itertools
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.runtime.actors.check import find_invalid_size
+from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
+from diamond.runtime.actors.journal import open_journal
+from diamond.runtime.actors.result import collect_result
+from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
+from diamond.runtime.actors.rounds.protocol import make_round_config
+from diamond.runtime.assembly.preflight import preflight
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.old_formats import find_rules
+from diamond.runtime.devices import return_large_blocks
+from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
+from diamond.runtime.federation import model_transfer, protocol
+from diamond.runtime.federation.coordinator.changes import RestartError
+from diamond.runtime.federation.coordinator.growth import add_sites, resize_meta
+from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.roster import Roster
+from diamond.runtime.federation.coordinator.transport import SiteTransport
+from diamond.runtime.federation.masks.transport import MaskedTransport
+from diamond.runtime.federation.network.addresses import parse_address
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.record import CHANGE, Record, read_record
+from diamond.runtime.federation.results import decode_result, encode_result
+from diamond.runtime.federation.site.farewell import read_tokenizer
+from diamond.runtime.federation.study import Study, check_site_scheme, plan_study
+from diamond.runtime.federation.summaries import make_stand_in
+from diamond.runtime.hub.imported.open import open_imported
+from diamond.runtime.storage.masks import mark_masked
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.stop_signals import record_stop_signals
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import WAY_OUT, describe_session
+from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.training.skipped_batches import SkippedBatches
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServeOptions:
+    """How a scheme is served.
+
+    Attributes:
+        root: Directory of the scheme, for its pretrained weights.
+        run_dir: Directory for keys, logs and the final model.
+        listen: `HOST:PORT` to listen on.
+        min_sites: Sites with which training starts and goes on. By default, all have to
+            start it, and a majority goes on.
+        timeout: Seconds of silence after which a site is lost.
+        patience: Seconds after which a site that is alive but owes an answer is lost.
+        plugins: Result of `digest_plugins`.
+        log: Receives the numbers of each record in the metrics log.
+        refits: Whether a finished model that learns by sums is fitted again.
+    """
+
+    root: Path
+    run_dir: Path
+    listen: str
+    min_sites: int | None = None
+    timeout: float = 30.0
+    patience: float = math.inf
+    plugins: Mapping[str, str] = field(default_factory=dict)
+    log: MetricsCallback | None = None
+    refits: bool = False
+
+
+class _PauseError(Exception):
+    """All sites have saved, as one has to leave. Has its label, and the port."""
+
+
+def serve_sites(
+    scheme: Scheme, options: ServeOptions, progress: Progress
+) -> tuple[Study, TrainingResult]:
+    """Coordinates a run to its end, resuming it if the sites have checkpoints.
+
+    Raises:
+        InvalidSchemeError: If sites cannot train the scheme.
+        SetupError: If the directory has another run, or the port cannot be used.
+        RunInterruptedError: If a signal stopped the run before its last step.
+    """
+    check_site_scheme(scheme)
+    if options.refits and not find_regime(scheme.model).step_reads_all_rows:
+        raise SetupError("--refit is for learning by sums: raise `steps` to train on")
+    while True:
+        try:
+            return _serve(scheme, options, progress)
+        except RestartError as error:
+            cause, port = error.args
+            progress.note(f"{cause}; all sites describe their data anew, for step 0")
+        except _PauseError as error:
+            site, port = error.args
+            progress.note(f"site {site} was stopped; all have saved, and wait for it")
+        # The sites dial again, as after any restart.
+        address = parse_address(options.listen)._replace(port=port)
+        options = replace(options, listen=str(address))
+
+
+def _serve(
+    scheme: Scheme, options: ServeOptions, progress: Progress
+) -> tuple[Study, TrainingResult]:
+    num_sites = scheme.mesh[0].size
+    min_sites = _choose_min_sites(scheme, options.min_sites)
+    num_to_start = options.min_sites or num_sites
+    model = open_imported(scheme, options.root)
+    folder, listing = (model.folder, model.listing) if model else ("", {})
+    text = model_transfer.mark_scheme(emit_scheme(scheme), listing)
+    with contextlib.ExitStack() as stack:
+        run = stack.enter_context(open_run(options.run_dir, scheme.name))
+        record, study = _open_record(scheme, text, run, options, progress)
+        authority = Authority.create(
+            run.path, name=scheme.name, num_sites=num_sites, address=options.listen
+        )
+        record.write(run.path)
+        mark_masked(run.path, is_masked(scheme))
+        reception = Reception(
+            scheme, record, run.path, options.plugins, num_to_start, progress.note
+        )
+        reception.model_folder, reception.listing = options.root / folder, listing
+        reception.tokenizer = read_tokenizer(scheme, options.root)
+        roster = Roster(reception, authority, run.path, min_sites)
+        stack.enter_context(roster.publishing())
+        reception.hub = stack.enter_context(
+            Hub(
+                authority,
+                options.listen,
+                check=roster.check,
+                timeout=options.timeout,
+                note=progress.note,
+            )
+        )
+        signals = stack.enter_context(record_stop_signals())
+        advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
+        if record.saved and study:
+            advice = f"{min_sites} of them resume after a minute's wait for the others"
+        address = parse_address(options.listen)._replace(port=reception.hub.port)
+        progress.note(f"listening on {address} for {num_sites} sites; {advice}")
+        if not record.gathered:
+            run.write_info(scheme.name, num_members=num_sites)
+        while protocol.SUMMARY not in record.gathered:
+            if signals:
+                raise RunInterruptedError("stopped before the first step", signals[0])
+            reception.receive(POLL_SECONDS)
+        study = study or _plan(scheme, record, options, progress)
+        if record.result is None:
+            record.meta = describe_session(study.session)
+            result = _train(
+                study, reception, run, min_sites, signals, options, progress
+            )
+            record.result, record.has_model, record.served = result, False, []
+            record.write(run.path)
+        Handover(study, reception, run).run(lambda: bool(signals), options.patience)
+    return study, decode_result(record.result, run)
+
+
+def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
+    """Returns the fewest sites that train, of which every larger group is valid."""
+    num_sites = scheme.mesh[0].size
+    if wanted is not None and wanted > num_sites:
+        raise SetupError(f"--min-sites {wanted}, but the mesh has only {num_sites}")
+    if is_masked(scheme):
+        if (wanted or num_sites) < num_sites:
+            raise SetupError(
+                "masked sums need all sites, since sums over different groups differ "
+                "by a site's values: omit --min-sites"
+            )
+        return num_sites
+    config = make_round_config(scheme, wanted or num_sites // 2 + 1)
+    if (invalid := find_invalid_size(scheme, config)) is None:
+        return config.min_members
+    size, problem = invalid
+    if wanted is None and config.quorum is None:
+        return size + 1
+    raise SetupError(
+        f"{size} of {num_sites} sites cannot exchange: {problem}; change the "
+        f"scheme, or raise --min-sites and any `quorum` to {size + 1}"
+    )
+
+
+def _open_record(
+    scheme: Scheme,
+    text: str,
+    run: RunDirectory,
+    options: ServeOptions,
+    progress: Progress,
+) -> tuple[Record, Study | None]:
+    """Returns the record for serving `scheme`, and its study once sites have come."""
+    record = read_record(run.path)
+    if not record.scheme and run.list_saved_steps():
+        raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
+    refits = options.refits and record.result is not None
+    num_described = len(record.gathered.get(protocol.SUMMARY, ()))
+    if record.saved and num_described != scheme.mesh[0].size:
+        add_sites(record, scheme, run.path)
+    if text != record.scheme:
+        record.scheme, record.result = text, None
+        if not record.saved:
+            record.gathered, record.left_out = {}, []
+    if record.left_out and scheme.train.non_finite == "stop":  # Sites would refuse.
+        raise SetupError(f"{run.path} has skipped batches: keep `non_finite` as it was")
+    if protocol.SUMMARY not in record.gathered:
+        record.format = record.format if record.saved else FORMAT_VERSION
+        return record, None
+    study = _plan(scheme, record, options, progress)
+    if record.saved:
+        current = describe_session(study.session) | {"way_out": WAY_OUT}
+        identity.check_identity(resize_meta(record.meta, scheme, run.path), current)
+    if refits:
+        record.restart()
+        return record, None
+    return record, study
+
+
+def _plan(
+    scheme: Scheme, record: Record, options: ServeOptions, progress: Progress
+) -> Study:
+    data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
+    try:
+        rules = find_rules(record.format)
+        study = plan_study(
+            scheme, options.root, data, progress.note, is_traced=True, rules=rules
+        )
+    except Failure:
+        if not record.saved:  # The sites may mend their data, and describe it again.
+            replace(record, gathered={}).write(options.run_dir)
+        raise
+    # Drawing the initial weights takes several times their size, which no step reuses.
+    return_large_blocks(2**24)
+    preflight(study.session, progress.note, study.num_sites)
+    return study
+
+
+def _train(
+    study: Study,
+    reception: Reception,
+    run: RunDirectory,
+    min_sites: int,
+    signals: Sequence[int],
+    options: ServeOptions,
+    progress: Progress,
+) -> dict[str, Any]:
+    """Leads the rounds to the end of the run, and returns its result as JSON."""
+    scheme, record = study.session.scheme, reception.record
+    if min_sites < study.num_sites:
+        _trace_loss_of_one(study)
+    make_transport = MaskedTransport if is_masked(scheme) else SiteTransport
+    transport = make_transport(study, reception, min_sites, options.patience, run.path)
+    saved_steps = [step for step, _ in record.saved]
+
+    def should_stop() -> bool:
+        if len(signals) > 1 or (signals and not transport.is_training):
+            raise _make_interruption(record, signals[0])
+        return bool(signals) or transport.leaver is not None
+
+    with open_journal(
+        run,
+        scheme,
+        study.session.step_examples,
+        progress,
+        resume_step=max(saved_steps, default=0),
+        callback=options.log,
+    ) as journal:
+
+        def log_event(event: str, **fields: Any) -> None:
+            if event == "gone":
+                fields["site"] = fields["member"] % study.num_sites
+            if fields.get("left_out"):
+                record.left_out = list(controller.skipped.batches)
+                reception.save_record()
+            journal.log_event(event, **fields)
+            if event in ("begun", "joined"):
+                sites = fields.get("places") or [fields["place"]]
+                for change in record.date_changes(sites, fields["step"]):
+                    reception.save_record()
+                    label = reception.label(change["site"])
+                    progress.note(CHANGE.format_map(change | {"site": label}))
+            absent = transport.list_absent() if event == "gone" else []
+            if study.num_sites - len(absent) < min_sites:
+                progress.stop()
+                progress.note(
+                    f"training needs {min_sites} sites, and waits for site "
+                    + reception.label(*absent)
+                )
+
+        log_event("started", sites=study.num_sites, least=min_sites)
+        controller = RunController(
+            make_schedule(scheme.train),
+            journal.metrics_log.evaluations,
+            saved_steps,
+            SkippedBatches.from_meta({"left_out": record.left_out}),
+            converged_step=journal.metrics_log.converged_step,
+        )
+        coordinator = RoundCoordinator(
+            replace(make_round_config(scheme, min_sites), has_sites=True),
+            controller,
+            study.has_exchange,
+            transport.find_start,
+            log_event,
+            transport.find_holders,
+            transport.can_catch_up,
+            transport.count_awaited,
+        )
+        run_event_loop(
+            coordinator,
+            transport,
+            study.num_sites,
+            log_event,
+            should_stop=should_stop,
+            max_restarts=sys.maxsize,
+        )
+        if signals and journal.saved_step < journal.num_steps:
+            raise _make_interruption(record, signals[0])
+        if transport.leaver is not None and journal.saved_step < journal.num_steps:
+            raise _PauseError(reception.label(transport.leaver), reception.hub.port)
+        if study.session.regime.may_converge and controller.converged_step is None:
+            progress.note(NOT_CONVERGED)
+        saved_steps = [step for step, _ in record.saved]
+        result, _ = collect_result(journal, run, scheme.train, saved_steps)
+        return encode_result(result, journal.metrics_log.evaluations)
+
+
+def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
+    """Traces a smaller group while the sites compile, lest they wait for it later."""
+    steps = filter(study.has_exchange, range(study.num_steps))
+    for step in itertools.islice(steps, num_exchanges):
+        study.island.trace_collectives(step, study.island.full_group[1:])
+
+
+def _make_interruption(record: Record, signal_number: int) -> RunInterruptedError:
+    step = record.saved[-1][0] if record.saved else 0
+    return RunInterruptedError(
+        f"stopped; the sites wait, and the same command resumes from step {step:,}",
+        signal_number,
+    )

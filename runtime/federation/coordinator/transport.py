@@ -1,0 +1,395 @@
+"""The `Transport` of a served run, whose members are the sites that connect.
+
+`RoundCoordinator` leads the rounds. On their way, this transport removes from its
+instructions what would make a site send more than it must, and adds up the sites'
+evaluations. A site that fails or sends nonsense is a lost member, and no more.
+"""
+
+import math
+import secrets
+import time
+from collections import deque
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from diamond.dsl.vocabulary.queries.members import count_witnesses
+from diamond.runtime.actors import messages
+from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.rounds.protocol import (
+    Instruction,
+    decode_instruction,
+    encode_instruction,
+)
+from diamond.runtime.actors.transports.interface import Delivery, LossReason
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.mean_log import MeanLog, Position
+from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.expectations import (
+    EXPECT_READY,
+    Expected,
+    RoundExpectations,
+)
+from diamond.runtime.federation.pieces import PIECE, Pieces
+from diamond.runtime.federation.relay import Relay
+from diamond.runtime.federation.robust import describe_few_holders
+from diamond.runtime.federation.study import Study
+from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
+
+SAVE_SECONDS = 60.0  # between checkpoints, if the scheme sets no interval
+
+
+@dataclass
+class _Member:
+    """A site that is ready, with the work that it was last given."""
+
+    guest: Guest
+    instruction: Instruction = field(default_factory=Instruction)
+    history: str = ""
+    attempt: Instruction = field(default_factory=Instruction)  # or a later "regroup"
+    batches: deque[Pieces] = field(default_factory=deque)  # each awaits "results"
+    evaluates_at: int | None = None
+    has_ended: bool = False
+    has_trained: bool = False  # a whole round
+    asked_at: float = math.inf  # infinite while it owes nothing
+    position: Position | None = None  # while it catches up
+    exchange: tuple[int, list[Pieces]] = (0, [])  # the end and batches of `attempt`
+    means: list[Array] = field(default_factory=list)  # of the batches so far
+
+
+class SiteTransport:
+    """Carries the rounds of a study. A member's id modulo the sites is its site.
+
+    Args:
+        study: What is trained.
+        reception: Delivers the sites' messages, and has the record of checkpoints.
+        min_sites: Sites with which the run goes on.
+        patience: Seconds after which a site that owes an answer is dropped.
+        folder: Where the pieces of a large exchange await those of slower sites.
+
+    Attributes:
+        leaver: The site that has asked all to save and pause, if one has.
+    """
+
+    def __init__(
+        self,
+        study: Study,
+        reception: Reception,
+        min_sites: int,
+        patience: float,
+        folder: Path,
+    ) -> None:
+        self._study, self._reception = study, reception
+        self._record, self._note = reception.record, reception.note
+        self._label = reception.label
+        self._min_sites, self._patience = min_sites, patience
+        self._num_witnesses = count_witnesses(study.session.scheme)
+        self._expectations = RoundExpectations(study)
+        self._relay, self._means = Relay(folder), MeanLog(study, self._note)
+        self._members: dict[int, _Member] = {}
+        self._deliveries: deque[Delivery] = deque()
+        self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site
+        self._history = ""
+        self.leaver: int | None = None
+        self._step, self._is_timed, self._save_time = 0, False, self.now()
+
+    def start(self, member: int) -> None:
+        """Does nothing, since a site starts itself."""
+
+    def now(self) -> float:
+        """Returns the monotonic time in seconds."""
+        return time.monotonic()
+
+    def find_start(self) -> tuple[int, int]:
+        """Returns the newest recorded step that enough sites have, or the newest."""
+        held = [m.guest.saved or [] for m in self._members.values()]
+        recorded = self._record.saved
+        entries = [
+            e for e in recorded if sum(e in x for x in held) >= self._num_witnesses
+        ]
+        step = (entries or recorded or [[0]])[-1][0]
+        return step, step
+
+    def find_holders(self, ready: list[int], step: int) -> list[int]:
+        """Returns the members that can restore `step`, and begins a new history."""
+        self._history, self._save_time = secrets.token_hex(8), self.now()
+        self._step, self._is_timed = step, False
+        self._means.begin(step, self._history, self._record.find_history(step))
+        for site in self._members.values():
+            site.position = None
+        if step == 0:
+            num_required = min(self._reception.num_to_start, self.count_awaited())
+            return ready if len(ready) >= num_required else []
+        entry = [step, self._record.find_history(step)]
+        holders = [m for m in ready if entry in (self._members[m].guest.saved or [])]
+        if 0 < len(holders) < self._num_witnesses:
+            self._note(describe_few_holders(step, len(holders), self._num_witnesses))
+        if not holders:
+            self._note(
+                f"waiting for a site that has the checkpoint of step {step:,}; if all "
+                "have lost it, start anew in another directory with --out"
+            )
+        return holders
+
+    def count_awaited(self) -> int:
+        """Returns how many sites a start waits for. A revoked one will not come."""
+        return max(len(self._reception.hub.list_sites()), self._min_sites)
+
+    def can_catch_up(self, member: int) -> bool:
+        """Returns whether the means bring a ready member up to date."""
+        return self._means.reaches(self._members[member].position)
+
+    def send(self, member: int, message: Message) -> None:
+        """Queues a message, and accepts the answers that it calls for."""
+        if (site := self._members.get(member)) is None:
+            return
+        owed = site.guest.owed
+        if message.kind == "results" and site.attempt.rank == site.attempt.group[0]:
+            self._record_means(member, site)
+        if message.kind == "results":
+            message = self._relay.confirm(member)
+        if message.kind != "state":  # That one precedes the pieces of its round.
+            self._relay.forget(member)
+        if message.kind in ("train", "regroup"):
+            message = self._instruct(member, site, message)
+        elif message.kind == "results":
+            owed.expect(self._open_next_batch(member, site))
+        elif message.kind == "rollback":
+            if site.history == self._history:  # Its means lead nowhere any longer.
+                self._means.forget(self._study.num_steps + 1)
+            self._members[member] = _Member(site.guest)
+            owed.expect([EXPECT_READY])
+        awaits_state = message.kind == "train" and site.instruction.receives_state
+        self._members[member].asked_at = math.inf if awaits_state else self.now()
+        self._reception.send(site.guest, message)
+
+    def _instruct(self, member: int, site: _Member, message: Message) -> Message:
+        given = decode_instruction(message)
+        reports = []
+        if message.kind == "regroup":
+            end: int | None = given.clock + 1
+            instruction = self._revise(given, end)
+        else:
+            end = given.clock + len(given.shard_ids) if given.shard_ids else None
+            instruction = self._revise(given, end)
+            if given.catches_up:
+                self._send_lap(site, reports=False)
+            elif given.rank in given.newcomers:
+                self._means.explain_transfer(self._label(given.rank))
+            site.position = None
+            site.instruction, site.history = instruction, self._history
+            site.evaluates_at = instruction.step if instruction.evaluates else None
+            reports = self._expectations.list_reports(instruction)
+        site.attempt = instruction
+        if not instruction.ends_run:
+            step = None if end is None else end - 1
+            batches = self._expectations.list_batches(step, instruction.group)
+            site.batches = deque(batches)
+            site.exchange, site.means = (end or 0, batches), []
+            reports += self._open_next_batch(member, site)
+        site.guest.owed.expect(reports)
+        if self._study.session.scheme.train.privacy:
+            site.guest.owed.allow(Expected(protocol.LEAVE))
+        if self._study.skips_batches:
+            site.guest.owed.allow(self._expectations.expect_non_finite())
+        header = encode_instruction(instruction, kind=message.kind).header
+        return Message(header | {"history": self._history}, message.arrays)
+
+    def _record_means(self, member: int, site: _Member) -> None:
+        """Collects the results that are confirmed to the first member of a group."""
+        site.means += self._relay.read_means(member)
+        if site.batches:
+            return
+        (end, batches), group = site.exchange, site.attempt.group
+        dealt = (m.instruction for m in self._members.values() if m.guest.site in group)
+        if any(given.clock + len(given.shard_ids) == end for given in dealt):
+            self._means.add(end, batches, group, site.means)
+        else:  # The run goes on from a late site's state, to which no means lead.
+            self._means.forget(end)
+
+    def _send_lap(self, site: _Member, *, reports: bool) -> None:
+        assert site.position is not None
+        for message in self._means.make_lap(site.position, reports=reports):
+            self._reception.send(site.guest, message)
+
+    def _open_next_batch(self, member: int, site: _Member) -> list[Expected]:
+        """Returns the pieces that a site owes next, or else its "done"."""
+        if not site.batches:
+            return [self._expectations.expect_done(site.attempt)]
+        pieces = site.batches.popleft()
+        self._relay.expect(member, pieces, site.attempt, is_last=not site.batches)
+        is_first = site.attempt.rank == site.attempt.group[0]
+        if is_first and self._means.accepts(site.exchange[1]):
+            self._relay.watch(member)
+        return [Expected(PIECE, {}, layouts) for layouts in pieces.sent]
+
+    def _revise(self, given: Instruction, end: int | None) -> Instruction:
+        """Leaves only what the scheme calls for, in a round that ends at step `end`."""
+        study = self._study
+        if given.step != self._step:  # Decide once for all sites.
+            is_due = self.now() > self._save_time + SAVE_SECONDS
+            has_interval = study.session.scheme.train.checkpoint is not None
+            self._step, self._is_timed = given.step, is_due and not has_interval
+            if is_due:
+                self._save_time = self.now()
+        is_timed = self._is_timed and not (given.receives_state or given.catches_up)
+        return replace(
+            given,
+            saves=(given.saves or is_timed) and given.step > 0,
+            evaluates=given.evaluates
+            and study.is_evaluated(given.step, given.ends_run),
+            sends_replica=end is not None and study.needs_mean(end),
+        )
+
+    def receive(self, timeout: float) -> Delivery | None:
+        """Returns the next message or loss, or None if there was none."""
+        if not self._deliveries and (event := self._reception.receive(timeout)):
+            guest, content = event
+            member = guest.connection * self._study.num_sites + guest.site
+            if isinstance(content, LossReason):
+                del self._members[member]
+                self._relay.forget(member)
+                self._deliveries.append((member, content))
+            else:
+                self._translate(member, guest, content)
+            self._deliver_evaluations(member)
+            self._deliver_end(member)
+        self._drop_hung_sites()
+        self._leave_quiet_sites()
+        return self._deliveries.popleft() if self._deliveries else None
+
+    def _drop_hung_sites(self) -> None:
+        # Heartbeats come from a thread of their own, and miss a hung device or disk.
+        now = self.now()
+        for site in self._members.values():
+            if now > site.asked_at + self._patience:
+                site.asked_at = math.inf
+                reason = protocol.describe_silence(self._patience)
+                self._reception.drop(site.guest, reason)
+
+    def _leave_quiet_sites(self) -> None:
+        """Goes on without a site that holds up enough others, if it can catch up."""
+        training = [site for site in self._members.values() if site.history]
+        awaited = [site for site in training if site.guest.owed]
+        are_enough = len(training) - len(awaited) >= self._min_sites
+        for site in awaited:
+            given, connection = site.instruction, site.guest.connection
+            is_usual = not (given.sends_replica or given.sends_state or given.ends_run)
+            if not site.has_trained:  # Its first round shows how slow its link is.
+                self._reception.hub.hurry(connection, math.inf)
+            elif are_enough and is_usual and self._means.accepts(site.exchange[1]):
+                # Its work of this round would be lost, which is worth a short wait.
+                self._reception.hub.hurry(connection, (self.now() - site.asked_at) / 10)
+
+    def _translate(self, member: int, guest: Guest, message: Message) -> None:
+        if message.kind == READY:
+            if self._reception.admit(guest, message, self._study):
+                self._welcome(member, guest, message)
+            return
+        site, header = self._members[member], message.header
+        if not guest.owed:
+            site.asked_at = math.inf
+        if message.kind == PIECE:
+            replies, contribution = self._relay.add(member, message)
+            for recipient, reply in replies:
+                self._reception.send(self._members[recipient].guest, reply)
+            if contribution is not None:
+                self._deliveries.append((member, contribution))
+            return
+        match message.kind:
+            case protocol.LEAVE:
+                self.leaver = guest.site
+                return
+            case "end":
+                site.has_ended = True
+                return
+            case protocol.SUMS:
+                site.evaluates_at = None
+                count = header["count"] if header["sums"] else 0
+                sums = Sums(header["sums"], count, message.arrays)
+                try:
+                    average_sums(self._study.session.task, [sums])
+                except (ArithmeticError, ValueError):
+                    self._reception.drop(guest, "sent sums that no examples can have")
+                    return
+                self._sums.setdefault(header["step"], {})[guest.site] = sums
+                return
+            case rounds.SHARE_STATE if message.arrays[0] != site.instruction.step:
+                self._reception.drop(guest, "sent the state of another step")
+                return
+            case messages.NON_FINITE:
+                label = self._label(guest.site)
+                subject = f"site {label} found a value of step {header['step']:,}"
+                message = Message({**header, "reason": f"{subject} not finite"})
+                if site.instruction.ends_run:  # No rollback reaches those that ended.
+                    self._note(f"warning: {subject} not finite, and gave no metrics")
+            case "saved":
+                if not self._record_checkpoint(site):
+                    return
+            case "done":
+                site.has_trained = True
+                ids = () if header["loss"] is None else site.instruction.shard_ids
+                losses = [header["loss"]] * len(ids)
+                message = Message({**header, "losses": losses}, message.arrays)
+        self._deliveries.append((member, message))
+
+    def _welcome(self, member: int, guest: Guest, ready: Message) -> None:
+        """Offers a ready site for the next round, unless it first has to catch up."""
+        is_new = member not in self._members
+        position = None if is_new else self._members[member].position
+        site = self._members[member] = _Member(guest)
+        if self.is_training:
+            states = ready.header["held"] + ready.header["saved"]
+            site.position = position or self._means.locate(states)
+        if site.position and self.can_catch_up(member):
+            if self._means.needs_lap(self._label(guest.site), site.position):
+                guest.owed.expect([EXPECT_READY])
+                site.asked_at = self.now()
+                self._send_lap(site, reports=True)
+                return
+            self._send_lap(site, reports=False)
+        if is_new or position:
+            self._note(f"site {self._label(guest.site)} is ready")
+        self._deliveries.append((member, Message({"kind": READY})))
+
+    def _record_checkpoint(self, site: _Member) -> bool:
+        """Returns whether the launcher has to hear of a site's checkpoint."""
+        entry = [site.instruction.step, site.history]
+        if site.instruction.restores:  # It had this checkpoint already.
+            return True
+        is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
+        if not is_new or site.history != self._history:
+            return False
+        self._record.add_saved(
+            site.instruction.step, site.history, site.instruction.best_step
+        )
+        self._reception.save_record()
+        return True
+
+    def _deliver_evaluations(self, member: int) -> None:
+        """Reports the evaluations of which no site owes its sums any longer."""
+        owed = {site.evaluates_at for site in self._members.values()}
+        for step in sorted(self._sums.keys() - owed):
+            sums = self._sums.pop(step)
+            # Too few sites roll the run back, and their figure must not decide `keep`.
+            if len(sums) < self._min_sites and step < self._study.num_steps:
+                continue
+            by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
+            overall, sites = average_sums(self._study.session.task, by_site)
+            header = {"kind": "measured", "step": step, "metrics": overall}
+            self._deliveries.append((member, Message(header | {"sites": sites})))
+
+    def _deliver_end(self, member: int) -> None:
+        ending = [site for site in self._members.values() if site.instruction.ends_run]
+        if ending and all(site.has_ended for site in ending):
+            self._deliveries.append((member, Message({"kind": "end"})))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether a round is under way, as opposed to a wait for enough sites."""
+        return any(site.history for site in self._members.values())
+
+    def list_absent(self) -> list[int]:
+        """Returns the sites that are neither training nor ready to."""
+        present = {site.guest.site for site in self._members.values()}
+        return [site for site in range(self._study.num_sites) if site not in present]

@@ -1,0 +1,1 @@
+"""A site of a served run: what `diamondc join` does. Start with `join.py`."""

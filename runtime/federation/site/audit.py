@@ -1,0 +1,94 @@
+"""A site's `audit.jsonl`: who agreed to what, and all that has left.
+
+    agreed   who, how, for which run and scheme, the text, and the names in the data
+    sent     a message's kind, size and SHA-256, and its destination
+
+A line is written before its message leaves, so a torn one stands for nothing.
+"""
+
+import contextlib
+import hashlib
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime.actors.messages import READY, Message, encode_message
+from diamond.runtime.failures import RunError, SetupError, wrap_os_errors
+from diamond.runtime.federation import protocol
+from diamond.runtime.storage.event_log import Event, EventLog, iter_events
+
+AUDIT_FILE = "audit.jsonl"
+AGREED, SENT = "agreed", "sent"
+# These lines also outlast a power cut. A round does not wait for the disk.
+_DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.MODEL, "saved")
+
+
+class AuditLog:
+    """Appends to the log until `stack` closes. All methods may raise `RunError`."""
+
+    def __init__(
+        self, run_dir: Path, address: str, stack: contextlib.ExitStack
+    ) -> None:
+        self._run_dir, self._address = run_dir, address
+        self._problem = f"nothing may leave, as {run_dir / AUDIT_FILE} cannot be used"
+        with wrap_os_errors(self._problem, RunError):
+            self._log = stack.enter_context(EventLog(run_dir, AUDIT_FILE))
+
+    def find_consent(self, run: str) -> Event:
+        """Returns the latest consent to a run, which is empty if there is none."""
+        with wrap_os_errors(self._problem, RunError):
+            events = iter_events(self._run_dir, [AGREED], AUDIT_FILE)
+            return [{}, *(event for event in events if event.get("run") == run)][-1]
+
+    def add_consent(self, **fields: Any) -> None:
+        """Records that the site has agreed."""
+        self._write(AGREED, fields, is_durable=True)
+
+    def add_message(self, message: Message) -> None:
+        """Records a message that is about to leave."""
+        digest, buffers = hashlib.sha256(), encode_message(message)
+        for buffer in buffers:
+            digest.update(buffer)
+        kind = "ready" if message.kind == READY else message.kind
+        size = sum(map(len, buffers))
+        fields = {"kind": kind, "bytes": size, "sha256": digest.hexdigest()}
+        self._write(SENT, fields, is_durable=kind in _DURABLE_KINDS)
+
+    def _write(self, event: str, fields: Event, *, is_durable: bool) -> None:
+        with wrap_os_errors(self._problem, RunError):
+            self._log.write(event, {**fields, "to": self._address})
+            if is_durable:
+                self._log.sync()
+
+
+def copy_consents(source: Path, run_dir: Path) -> None:
+    """Carries consent over from another run directory, or raises `SetupError`."""
+    with (
+        wrap_os_errors(f"cannot copy the consent from {source} to {run_dir}"),
+        contextlib.suppress(FileNotFoundError),
+        EventLog(run_dir, AUDIT_FILE) as log,
+    ):
+        for event in iter_events(source, [AGREED], AUDIT_FILE):
+            event.pop("serial", None)
+            log.write(AGREED, event | {"from": str(source)})
+
+
+def summarize_audit(run_dir: Path) -> dict[str, Any]:
+    """Returns the consents, the totals of each kind, and the count of other lines."""
+    path, consents, sent = run_dir / AUDIT_FILE, [], dict[str, Any]()
+    if not path.is_file():
+        raise SetupError(f"there is no {path}: name the run directory of a `join`")
+    with wrap_os_errors(f"{path} cannot be read"), path.open("rb") as lines:
+        num_lines = sum(1 for _ in lines)  # first, since `join` may be adding more
+        for event in iter_events(run_dir, file_name=AUDIT_FILE):
+            match event:
+                case {"time": float(), "who": str(), "how": _, "text": str()}:
+                    consents.append(event)
+                case {"time": float(time), "kind": str(kind), "bytes": int(size)}:
+                    row = sent.setdefault(
+                        kind, {"messages": 0, "bytes": 0, "first": time}
+                    )
+                    row["messages"] += 1
+                    row["bytes"] += size
+                    row["last"] = time
+    num_read = len(consents) + sum(row["messages"] for row in sent.values())
+    return {AGREED: consents, SENT: sent, "damaged_lines": max(num_lines - num_read, 0)}

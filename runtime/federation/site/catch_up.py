@@ -1,0 +1,180 @@
+"""A returning site takes the steps that it missed, from their means. See `mean_log`.
+
+It runs the compiled steps of the others without gradients, and in place of each
+collective takes the result that all of them got. What sites have in common follows
+from those results alone, and so comes out the same in every bit. Nothing that it
+computes on the way is sent.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from diamond.compiler.islands.collectives import Contribution, loop_back
+from diamond.compiler.islands.island import Group
+from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.step.state import State
+from diamond.runtime.actors.check import find_group_problem
+from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.rounds.state_transfer import replace_arrays
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.data import Batch
+from diamond.runtime.federation.expectations import RoundExpectations
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.pieces import SHARED_KINDS
+from diamond.runtime.federation.protocol import LAP, MEANS, is_count
+from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.study import Study
+
+_MOMENTUM_FIELDS = {"mu", "trace"}  # in the states of optax
+
+
+class IdleState:
+    """The state of a site that is in no round. It outlives a connection.
+
+    Args:
+        study: What is trained.
+        models: The site's checkpoints.
+        batch: Any batch of the site, for the steps that cannot do without one.
+        note: Receives messages for the user.
+    """
+
+    def __init__(
+        self,
+        study: Study,
+        models: ModelStore,
+        batch: Batch,
+        note: Callable[[str], None],
+    ) -> None:
+        self._study, self._models, self._batch, self.note = study, models, batch, note
+        self._rounds = RoundExpectations(study)
+        self.hold(None)
+
+    def hold(self, state: State | None, history: str = "") -> None:
+        """Keeps a state that all the exchanges before its step have reached."""
+        self._state, self._history = state, history
+        self._optimizer: dict[str, Array] | None = None  # until the first lap
+
+    def list_held(self) -> list[list[Any]]:
+        """Returns the state's `[step, history]`, if there is a state."""
+        return [] if self._state is None else [[int(self._state.step), self._history]]
+
+    def begin_lap(self, start: Any, history: str) -> int:
+        """Takes up the state whose `[step, history]` is `start`; returns its step."""
+        if start not in self.list_held():
+            is_saved = start in self._models.list_histories() and start[1]
+            require(is_saved or start == [0, ""], "a state that this site lacks")
+            self.hold(None)  # frees device memory
+            self.hold(
+                self._models.restore(start[0]) if is_saved else self._study.init()
+            )
+        assert self._state is not None
+        self._history, step = history, int(self._state.step)
+        if self._optimizer is None:
+            self.note(f"catching up from step {step:,} by the means that it missed")
+            self._optimizer = self._copy_own_optimizer(self._state)
+            # Momentum would carry a replica on for as long as the site was away.
+            zeros = {
+                name: np.zeros_like(array)
+                for name, array in self._optimizer.items()
+                if _MOMENTUM_FIELDS.intersection(name.split("/"))
+            }
+            self._state = replace_arrays(self._state, zeros)
+        return step
+
+    def _copy_own_optimizer(self, state: State) -> dict[str, Array]:
+        """Returns the arrays of the optimizer on which no exchange has a bearing."""
+        context = self._study.island.context
+        if any(bound.rule.optimizer_state != "keep" for bound in context.exchanges):
+            return {}
+        common = self._study.list_common(int(state.step) + 1)
+        return {
+            name: np.array(array)
+            for name, array in leaves.to_arrays(state).items()
+            if name.startswith("optimizer/") and name not in common
+        }
+
+    def apply(self, means: Message) -> int:
+        """Takes the steps up to the next exchange, and returns the step after it."""
+        assert self._state is not None
+        island, start = self._study.island, int(self._state.step)
+        end = self._study.find_round_end(start)
+        group, results = self._check(means, end), deque(means.arrays)
+
+        def answer(is_last: bool, sent: Sequence[Contribution]) -> list[Array]:
+            # A result that is meant for one site reaches only its residuals.
+            return [
+                results.popleft().reshape(x.shape) if c.kind in SHARED_KINDS else x
+                for c, x in zip(sent, loop_back(len(group), is_last, sent), strict=True)
+            ]
+
+        optimizer = set_schedule_step(self._state.optimizer, start)
+        self._state = self._state._replace(optimizer=optimizer)
+        for _ in range(start, end):
+            pending = island.begin_idle_step(self._state, self._batch, group[0])
+            self._state, _ = island.finish_step(pending, group, answer)
+        return end
+
+    def _check(self, means: Message, end: int) -> Group:
+        """Returns the group of `means`, if they fit the exchange before step `end`."""
+        study, ranks = self._study, means.header.get("group")
+        is_next = means.kind == MEANS and means.header.get("step") == end
+        require(is_next, "the means of another step")
+        ranks = ranks if isinstance(ranks, list | tuple) else ()
+        group = tuple(rank for rank in range(study.num_sites) if rank in ranks)
+        is_group = group and not find_group_problem(study.session.scheme, len(group))
+        require(is_group, "an exchange with an impossible group")
+        batches = self._rounds.list_batches(end - 1, group)
+        require(study.follows_from_means(batches), "a state that no means determine")
+        layouts = [layout for pieces in batches for layout in pieces.shared]
+        require(list_layouts(means) == layouts, "a mean of other shapes")
+        return group
+
+    def take(self, step: int) -> State:
+        """Hands over the state that has caught up, with the site's own optimizer."""
+        state, optimizer = self._state, self._optimizer
+        require(state is not None and state.step == step, f"a jump to step {step:,}")
+        assert state is not None
+        self.hold(None)
+        self.note(f"caught up at step {step:,}")
+        return replace_arrays(state, optimizer or {})
+
+
+class CatchUpLink:
+    """A site's `Link`, which runs the laps between READY and the next instruction.
+
+    It belongs below the `GuardedLink`, which refuses them at any other time.
+    """
+
+    def __init__(self, link: Link, idle: IdleState, num_steps: int) -> None:
+        self._link, self._idle, self._num_steps = link, idle, num_steps
+        self._ready: Message | None = None
+
+    def send(self, message: Message) -> None:
+        """Forwards a message, and adds the step of the idle state to READY."""
+        if message.kind == READY:
+            self._ready = message
+            message = Message(message.header | {"held": self._idle.list_held()})
+        self._link.send(message)
+
+    def receive(self) -> Message:
+        """Returns the next message outside a lap, or raises `PolicyError`."""
+        message = self._link.receive()
+        while self._ready is not None and message.kind == LAP:
+            header = message.header
+            require(is_count(header.get("to"), self._num_steps), "a malformed lap")
+            step = self._idle.begin_lap(header.get("from"), str(header.get("history")))
+            while step < header["to"]:
+                step = self._idle.apply(self._link.receive())
+            if header.get("reports"):
+                self.send(self._ready)
+            message = self._link.receive()
+        is_first, self._ready = self._ready is not None, None
+        if message.kind == "train" and not message.header.get("catches_up"):
+            self._idle.hold(None)
+            if is_first and message.header.get("receives_state"):
+                self._idle.note("getting the state of another site, while all wait")
+        return message

@@ -1,0 +1,71 @@
+"""Holds what is about to leave a site against what the site has agreed to.
+
+The text for a reader shortens long lists, and has no names if the site cannot plan
+alone. The names are therefore taken from the very scan that would carry them.
+"""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from diamond.runtime.data.python.user_arrays import read_forms
+
+Names = dict[str, list[str]]  # quoted, by what they are the names of
+
+
+class Earlier(NamedTuple):
+    """A site's latest consent: whether it covers a request, and how it was given."""
+
+    covers: bool
+    how: str | None = None
+
+
+def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
+    """Returns the names in a scan, or without one, those that go with the model."""
+    if scan is None and "layout" in preprocessing:
+        scan = preprocessing["layout"], preprocessing["survey"]
+    names = {"classes": preprocessing.get("classes") or ()}
+    match scan:
+        case [[str(), *_], classes]:  # See `data/sites/encodings.py`.
+            names["classes"] = classes
+        case [layout, stats, *_]:
+            names["classes"] = [target for target, _ in stats.target_counts]
+            names["columns of numbers"] = layout.numbers
+            names["columns of categories"] = layout.categories
+            for column, values in zip(layout.categories, stats.categories, strict=True):
+                names[f"values of {_quote(column)}"] = values
+    for array, form in read_forms(preprocessing).items():
+        names[f"the array {_quote(array)}"] = [array, *(form.columns or ())]
+    return {topic: [*map(_quote, values)] for topic, values in names.items() if values}
+
+
+def describe_names(text: str, names: Names) -> str:
+    """Returns a paragraph with the lists of which `text` lacks a name, if any."""
+    lacking = {
+        topic: xs for topic, xs in names.items() if any(x not in text for x in xs)
+    }
+    return _format_paragraph("the names that leave, in full", _format_names(lacking))
+
+
+def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
+    """Returns a paragraph with all that an earlier consent lacks, if anything."""
+    known_lines = consent.get("text", "").splitlines()
+    # The first line has the coordinator's address, which may change.
+    lines = [x.strip() for x in text.splitlines()[1:] if x not in known_lines]
+    known = consent.get("names", {})
+    new = {
+        topic: sorted({*xs} - {*known.get(topic, ())}) for topic, xs in names.items()
+    }
+    lines += [f"new {line}" for line in _format_names(new)]
+    return _format_paragraph("changed since this site last agreed", lines)
+
+
+def _format_names(names: Names) -> list[str]:
+    return [f"{topic}: {', '.join(xs)}" for topic, xs in names.items() if xs]
+
+
+def _format_paragraph(title: str, lines: list[str]) -> str:
+    return "\n  ".join([f"\n\n{title}:", *lines]) if lines else ""
+
+
+def _quote(name: Any) -> str:
+    return f"`{repr(name)[1:-1]}`" if isinstance(name, str) else f"`{name:.17g}`"

@@ -1,0 +1,187 @@
+"""A site's `Duties`: it saves on its own disk, and evaluates its own rows."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+import jax
+import numpy as np
+
+from diamond.compiler.step.state import State
+from diamond.compiler.step.task import make_zeros
+from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.actors.rounds.state_transfer import import_replica, replace_arrays
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.data import Batch, Dataset
+from diamond.runtime.data.array_dataset import find_rationed
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.site.catch_up import IdleState
+from diamond.runtime.federation.site.guard import require
+from diamond.runtime.federation.study import Study
+from diamond.runtime.training.evaluation.site_metrics import (
+    Sums,
+    average_sums,
+    make_site_measure,
+)
+from diamond.runtime.training.metrics import Metrics, format_metrics
+
+
+class SiteDuties:
+    """Data, checkpoints and evaluations of one site.
+
+    Args:
+        study: What is trained.
+        site: The site's index.
+        models: Its checkpoints.
+        progress: Receives notes for the user.
+        batches: What its steps read.
+        keep_metrics: Receives the step and the metrics of each evaluation, if they must
+            not leave the site.
+
+    Attributes:
+        get_history: Returns the history of the latest instruction. Set by the caller.
+        idle: The site's state while it is in no round.
+        trial_batch: A batch for steps whose result is not used.
+    """
+
+    get_history: Callable[[], str]
+
+    def __init__(
+        self,
+        study: Study,
+        site: int,
+        models: ModelStore,
+        progress: Progress,
+        batches: Dataset,
+        keep_metrics: Callable[[int, Metrics], None] | None = None,
+    ) -> None:
+        self._study, self._site, self._models = study, site, models
+        self._program, self._progress = study.island.program, progress
+        self._batches, self._keep_metrics = batches, keep_metrics
+        shapes = self._program.executables.batch
+        # A secret sample would count against the budget.
+        is_secret = study.session.scheme.train.privacy is not None
+        self.trial_batch = make_zeros(shapes) if is_secret else self.read_shard(0)
+        self.idle = IdleState(study, models, self.trial_batch, progress.note)
+        self._measure = make_site_measure(self._program, study.binned)
+        if study.binned:  # A policy refuses now, and not at the first evaluation.
+            examples, rows = self._read_held_out()
+            study.binned.mark_targets(examples["y"][rows])
+
+    def announce(self) -> Message:
+        """Tells what the site would train, and from which checkpoints it can."""
+        header = {"digest": self._study.digest, "start": self._study.start_sketch}
+        return Message(
+            {"kind": READY, "saved": self._models.list_histories(), **header}
+        )
+
+    def read_shard(self, shard_id: int) -> Batch:
+        """Reads this site's rows of a batch."""
+        step, size = shard_id // self._study.num_sites, self._program.plan.batch
+        rows = slice(self._site * size, (self._site + 1) * size)
+        return self._batches.batch_at(step, rows)
+
+    def put_back(self, count: int) -> None:
+        """Returns the secret samples that an interrupted round has not used."""
+        if count and (rationed := find_rationed(self._batches)):
+            rationed.put_back(count)
+
+    def close(self) -> None:
+        """Frees the draws that the privacy budget has reserved for later rounds."""
+        if rationed := find_rationed(self._batches):
+            rationed.put_back(0)
+
+    def restore(self, instruction: Instruction) -> State:
+        """Loads the site's own checkpoint, or the state that has caught up."""
+        step = instruction.step
+        if instruction.catches_up:
+            return self.idle.take(step)
+        require(
+            step in self._models.checkpoints.all_steps(), f"the state of step {step:,}"
+        )
+        self._progress.note(f"resuming from step {step:,}")
+        return self._models.restore(step)
+
+    def export_state(self, state: State) -> list[Array]:
+        """Returns what all sites have in common."""
+        arrays = leaves.to_arrays(state)
+        return [
+            np.array(arrays[name]) for name in self._study.list_common(int(state.step))
+        ]
+
+    def import_state(self, state: State, arrays: Sequence[Array]) -> State:
+        """Adopts what all sites have in common, and keeps its own optimizer."""
+        resumable = [step for step, history in self._models.list_histories() if history]
+        if state.step == 0 and resumable:
+            state = self._models.restore(resumable[-1])
+        common = dict(zip(self._study.list_common(int(arrays[0])), arrays, strict=True))
+        state = replace_arrays(state, common)
+        plan, step = self._study.session.plan, int(state.step)
+        # The anchors of inner axes still describe the parameters that were replaced.
+        inner = frozenset(
+            exchange.name
+            for exchange in plan.exchanges
+            if exchange.agreement.axis != plan.axes[0].name
+            and exchange.subject == "parameters"
+            and exchange.agreement.start <= step < (exchange.agreement.stop or step + 1)
+        )
+        if not inner:
+            return state
+        started = self._program.executables.start_agreements(state.arrays, inner)
+        return State(state.step, *started, state.average)
+
+    def report(
+        self, state: State, instruction: Instruction, mean: Sequence[Array]
+    ) -> Iterator[Message]:
+        """Saves at the site, and yields the sums of an evaluation."""
+        step, scheme = instruction.step, self._study.session.scheme
+        model = state
+        if mean:
+            model = import_replica(state, mean, self._program.executables.frozen)
+        if instruction.saves:
+            # The site's own replica resumes exactly, but only the mean can be a result.
+            may_be_result = (
+                step >= self._study.num_steps or scheme.train.keep or scheme.train.stop
+            )
+            saves_mean = bool(mean and may_be_result)
+            is_common = saves_mean or self._study.sites_agree(step)
+            self._models.checkpoints.best_step = instruction.best_step
+            if instruction.restores:
+                self._models.update_scheme(state)
+            else:
+                saved = model if saves_mean else state
+                self._models.save(saved, self.get_history(), is_common=is_common)
+            yield Message({"kind": "saved", "step": step})
+        if instruction.evaluates:
+            yield self._evaluate(model, step)
+
+    def show_start(self) -> None:
+        """Shows the held-out metrics of pretrained weights, and sends them nowhere."""
+        session = self._study.session
+        if session.task.load_weights is not None:
+            key = jax.random.key(session.scheme.train.seed)
+            self._evaluate(self._program.init(key), 0)
+
+    def _read_held_out(self) -> tuple[Batch, Array]:
+        data = self._study.session.data
+        examples = data.held_out()
+        rows = np.arange(len(next(iter(examples.values()))))
+        if isinstance(data, SiteDataset):
+            rows = data.held_out_by_site()[self._site]
+        return examples, rows
+
+    def _evaluate(self, state: State, step: int) -> Message:
+        program = self._program
+        params = program.local_params(state)
+        sums = self._measure(params, *self._read_held_out())
+        if metrics := average_sums(program.task, [sums]).overall:
+            summary = format_metrics(metrics)
+            self._progress.note(f"step {step:,}: held out at this site: {summary}")
+        if self._keep_metrics:
+            if step and metrics:
+                self._keep_metrics(step, metrics)
+            sums = Sums({}, 0, [np.zeros_like(counts) for counts in sums.bins])
+        header = {"step": step, "count": sums.num_examples, "sums": sums.totals}
+        return Message({"kind": protocol.SUMS, **header}, sums.bins)

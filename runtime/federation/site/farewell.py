@@ -1,0 +1,156 @@
+"""The end of a run at a site: it may send the model, or fetch it. See `handover`."""
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Policy, Scheme, Text
+from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.data.paths import find_file
+from diamond.runtime.failures import DataError, InvalidSchemeError, RunError, SetupError
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_result
+from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.study import Study, count_bytes
+from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.tasks.user_code.model_inputs import CALL
+
+_DECLINE = Message({"kind": protocol.DECLINE})
+
+
+def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
+    """Says that the site has the model of `step`, and sends it if it is asked to."""
+    # As an array, since a tokenizer can exceed the limit of a header.
+    inputs = np.frombuffer(encode_inputs(study), np.uint8)
+    link.send(Message({"kind": protocol.HAS_MODEL, "inputs": inputs.size}))
+    if link.receive().kind == protocol.SEND_MODEL:
+        # Only the exchanges have shaped this model, so it tells the coordinator nothing
+        # that it has not seen.
+        model = models.read_model(step)
+        header = {"kind": protocol.MODEL}
+        try:
+            link.send(Message(header, [*model, inputs]) if model else _DECLINE)
+        except QuotaError:
+            link.send(_DECLINE)
+        link.receive()
+
+
+def check_room(
+    study: Study, policies: Iterable[Policy], note: Callable[[str], None]
+) -> None:
+    """Holds the last message against `bytes`, before the first step.
+
+    Raises:
+        InvalidSchemeError: If the preprocessing does not fit. The model alone draws a
+            warning, since a policy may mean to allow only compressed updates.
+    """
+    inputs, model = len(encode_inputs(study)), count_bytes(study.replica_layouts)
+    total = study.estimate_sent_bytes() + inputs + model
+    limit = min((x.bytes for x in policies if x.bytes is not None), default=total)
+    problem = (
+        f"the policy's {format_bytes(limit)} leave no room for the final model "
+        f"({format_bytes(model)}) with {name_inputs(study)} ({format_bytes(inputs)})"
+    )
+    advice = f"raise `bytes` above {format_bytes(total)}"
+    if total - model > limit:
+        raise InvalidSchemeError(f"{problem}: {advice}")
+    if total > limit:
+        note(f"warning: {problem}: {advice}, unless another site sends it")
+
+
+def name_inputs(study: Study) -> str:
+    """Returns what `encode_inputs` has, for a reader."""
+    has_tokenizer = "tokenizer" in _select_inputs(study)
+    return "the whole tokenizer" if has_tokenizer else "its preprocessing"
+
+
+def encode_inputs(study: Study) -> bytes:
+    """Returns the JSON that goes with the model."""
+    return json.dumps(_select_inputs(study)).encode()
+
+
+def _select_inputs(study: Study) -> dict[str, Any]:
+    """Returns what `predict` needs beside the model, and all sites have in common."""
+    session = study.session
+    names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
+    if isinstance(data := session.scheme.data, Text) and data.tokenizer:
+        digest = digest_tokenizer(session.inputs.get("tokenizer"))
+        is_known = digest == study.known_tokenizer
+    else:  # That of an imported model is the coordinator's own.
+        is_known = TOKENIZER in session.model_files
+    if is_known:
+        names.discard("tokenizer")
+    return {name: value for name, value in session.inputs.items() if name in names}
+
+
+def read_tokenizer(scheme: Scheme, root: Path) -> str | None:
+    """Returns the coordinator's copy of the tokenizer that a scheme names, if any.
+
+    Sites whose tokenizer has the same digest leave theirs out of the last message.
+    """
+    if not isinstance(scheme.data, Text) or scheme.data.tokenizer is None:
+        return None
+    base = get_folder(scheme.model) or scheme.train.pretrained
+    for name in (scheme.data.tokenizer, *([f"{base}/{TOKENIZER}"] if base else [])):
+        # A coordinator needs no copy, since a site can send the tokenizer.
+        with contextlib.suppress(DataError, OSError, UnicodeError):
+            return find_file(root, name, allow_symlink=True).read_bytes().decode()
+    return None
+
+
+def check_tokenizer(study: Study | None, digest: str | None) -> None:
+    """Raises `SetupError` if a coordinator has lost the tokenizer that `study` omits.
+
+    The site would then have to send its own, which it has not agreed to.
+    """
+    if study and study.known_tokenizer not in (None, digest):
+        raise SetupError(
+            "the coordinator no longer has the same tokenizer; join again to see what "
+            "this site then sends"
+        )
+
+
+def digest_tokenizer(text: str | None) -> str | None:
+    """Returns the SHA-256 of a `tokenizer.json`, or None if there is none."""
+    return None if text is None else hashlib.sha256(text.encode()).hexdigest()
+
+
+def obtain_model(
+    link: Link, finish: Message, study: Study, models: ModelStore
+) -> dict[str, Any]:
+    """Fetches the model unless the site has it, and returns the run's result.
+
+    Raises:
+        RunError: If the coordinator has no model to give.
+    """
+    is_finish = finish.kind == protocol.FINISH and is_result(finish.header)
+    require(is_finish, "more after the last step")
+    result = {key: finish.header[key] for key in RESULT_KEYS}
+    step, history = get_model_step(result), finish.header.get("history")
+    if (
+        history
+        and [step, history] in models.list_histories()
+        and models.has_model(step)
+    ):
+        return result
+    link.send(Message({"kind": protocol.SEND_MODEL}))
+    answer = link.receive()
+    if answer.kind == protocol.DECLINE:
+        raise RunError(
+            "the run has ended without this site, and the coordinator lacks the "
+            "model: ask another site for its run directory"
+        )
+    is_model = list_layouts(answer) == study.replica_layouts
+    require(answer.kind == protocol.MODEL and is_model, "the use of a foreign model")
+    models.write_model(step, answer.arrays, result["steps"])
+    return result

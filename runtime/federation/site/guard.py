@@ -1,0 +1,223 @@
+"""Holds every instruction of a coordinator against the scheme that a site accepted.
+
+The policy has approved the scheme, so whatever the scheme does not call for is refused:
+other examples, a shorter round, an extra evaluation, a replica or a state out of turn.
+"""
+
+from collections.abc import Sequence
+from dataclasses import fields
+from functools import cache
+from statistics import fmean
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary import NoCompression, Policy, Quorum
+from diamond.dsl.vocabulary.queries.members import find_outer_replicas
+from diamond.runtime.actors.check import find_group_problem
+from diamond.runtime.actors.job import NonFiniteLossError
+from diamond.runtime.actors.messages import NON_FINITE, READY, Layouts, Message
+from diamond.runtime.actors.rounds.protocol import (
+    CONTRIBUTE,
+    Instruction,
+    decode_instruction,
+)
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import check_finite
+from diamond.runtime.federation.protocol import PolicyError, is_count
+from diamond.runtime.federation.study import Study
+from diamond.runtime.training.skipped_batches import NonFiniteError
+
+
+class FinishedError(Exception):
+    """The run has ended while this site was late or waiting. Has the FINISH message."""
+
+
+def require(condition: object, request: str) -> None:
+    """Raises `PolicyError` about the coordinator's `request` unless `condition`."""
+    if not condition:
+        raise PolicyError(
+            f"the coordinator asked for {request}, which the scheme does not call for; "
+            "nothing was sent in reply"
+        )
+
+
+def list_layouts(message: Message) -> Layouts:
+    """Returns the types and shapes of a message's arrays."""
+    return [(array.dtype.name, array.shape) for array in message.arrays]
+
+
+class GuardedLink:
+    """A `Link` whose `receive` raises `PolicyError` in place of a wrong instruction.
+
+    Args:
+        link: The connection.
+        study: What the site has agreed to train.
+        site: Its index.
+        policies: Its policies, which `study` satisfies.
+
+    Attributes:
+        history: The name of the training that the latest instruction belongs to.
+    """
+
+    def __init__(
+        self, link: Link, study: Study, site: int, policies: Sequence[Policy]
+    ) -> None:
+        self._link, self._study, self._site = link, study, site
+        scheme = study.session.scheme
+        self._allows_replicas = all(
+            not policy.compression or NoCompression() in policy.compression
+            for policy in policies
+        )
+        self._has_quorum = isinstance(find_outer_replicas(scheme).redundancy, Quorum)
+        self._find_problem = cache(lambda size: find_group_problem(scheme, size))
+        self.history = ""
+        self._instruction = Instruction()
+        self._end: int | None = None  # steps taken after this round, if it has a state
+        self._awaited = "train"
+        self._has_sent_replica = False
+
+    def send(self, message: Message) -> None:
+        """Forwards a message, and notes which reply it calls for."""
+        if message.kind == NON_FINITE:  # The text of an error stays at its site.
+            header = {k: x for k, x in message.header.items() if k != "reason"}
+            message = Message(header)
+        elif self._study.skips_batches:
+            self._check_finite(message)
+        if message.kind == READY:
+            self._awaited, self._end, self._has_sent_replica = "train", None, False
+        elif message.kind == CONTRIBUTE:
+            self._awaited = "results"
+        elif message.kind == "done":
+            self._awaited, self._has_sent_replica = "train", bool(message.arrays)
+            # The loss of a single step would stand on fewer examples than an exchange.
+            header = dict(message.header)
+            losses = header.pop("losses")
+            header["loss"] = fmean(losses) if losses else None
+            message = Message(header, message.arrays)
+        self._link.send(message)
+
+    def _check_finite(self, message: Message) -> None:
+        """Raises `NonFiniteError` for a message that would get the site dropped."""
+        try:
+            check_finite(message.header, message.arrays)
+        except ValueError as error:
+            if self._end and message.kind in (CONTRIBUTE, "done"):
+                raise NonFiniteLossError(str(error), self._end) from None
+            raise NonFiniteError(str(error), self._instruction.step) from None
+
+    def receive(self) -> Message:
+        """Returns the next message, or raises `FinishedError` or `PolicyError`."""
+        message = self._link.receive()
+        match message.kind, self._awaited:
+            case protocol.FINISH, _:
+                raise FinishedError(message)
+            case "rollback", _:
+                pass
+            case "train", "train" | "state":
+                self._check_round(message)
+            case "regroup", "results":
+                self._check_regroup(message)
+            case "results", "results":
+                pass  # `PiecewiseLink` has held them against the contribution.
+            case "state", "state":
+                step = self._instruction.clock
+                layouts = self._study.list_common_layouts(step)
+                is_whole = list_layouts(message) == layouts
+                # Another step would bring the next exchange forward.
+                is_current = is_whole and message.arrays[0] == step
+                require(is_current, "the adoption of a foreign state")
+                self._awaited = "train"
+            case kind, _:
+                require(False, f"{shorten(ascii(kind))} out of turn")
+        return message
+
+    def _read(self, message: Message) -> Instruction:
+        """Decodes an instruction, and checks its types, rank and group."""
+        for field in fields(Instruction):
+            value = message.header.get(field.name, ...)
+            if isinstance(field.default, tuple):
+                is_valid = isinstance(value, list | tuple) and all(map(is_count, value))
+            elif isinstance(field.default, bool):
+                is_valid = isinstance(value, bool)
+            else:
+                is_valid = is_count(value) or value is field.default is None
+            require(is_valid, f"a round with a malformed `{field.name}`")
+        instruction = decode_instruction(message)
+        self.history = shorten(str(message.header.get("history")))
+        if not instruction.ends_run:
+            group, ranks = instruction.group, range(self._study.num_sites)
+            require(instruction.rank == self._site, "the work of another site")
+            is_group = list(group) == [rank for rank in ranks if rank in group]
+            require(
+                is_group and self._site in group and not self._find_problem(len(group)),
+                "an exchange with an impossible group",
+            )
+        return instruction
+
+    def _check_round(self, message: Message) -> None:
+        study, given = self._study, self._read(message)
+        step = given.clock
+        has_state = self._end is not None and self._awaited != "state"
+        require(
+            # A run that is made longer resumes where it ended.
+            given.step == step and (study.is_round_end(step) or given.restores),
+            f"a round that begins between two exchanges, at step {step:,}",
+        )
+        if given.receives_state or given.catches_up:
+            duties = given.sends_state, given.evaluates, given.saves, given.ends_run
+            require(
+                not any(duties) and not given.restores,
+                "a report on a state that it has supplied",
+            )
+        elif given.restores:
+            require(self._end is None, "a checkpoint without a rollback")
+        else:
+            require(has_state and step == self._end, f"a jump to step {step:,}")
+        # Without training in between, a site would report on a state given to it.
+        end = step if given.ends_run else study.find_round_end(step)
+        batches: Sequence[int] = range(step, end)
+        if study.skips_batches:  # Later ones move up, and none comes twice in a round.
+            asked = sorted({shard // study.num_sites for shard in given.shard_ids})
+            batches = asked if len(asked) == len(batches) else batches
+        shard_ids = (batch * study.num_sites + self._site for batch in batches)
+        require(
+            given.shard_ids == tuple(shard_ids) and (given.shard_ids or given.ends_run),
+            "a round of another length, or on other examples",
+        )
+
+        if given.evaluates:
+            is_due = study.is_evaluated(step, given.ends_run)
+            require(is_due, f"an evaluation at step {step:,}")
+        if given.sends_state:
+            is_common = study.sites_agree(step)
+            require(
+                is_common or self._allows_replicas, "this site's uncompressed state"
+            )
+        if given.sends_replica:
+            require(
+                given.shard_ids and study.needs_mean(end) and self._allows_replicas,
+                "this site's uncompressed parameters",
+            )
+        if message.arrays:
+            is_mean = list_layouts(message) == study.replica_layouts
+            require(is_mean and self._has_sent_replica, "the use of a foreign model")
+        self._instruction, self._end = given, end
+        self._has_sent_replica = False
+        self._awaited = "state" if given.receives_state else "train"
+
+    def _check_regroup(self, message: Message) -> None:
+        study, given = self._study, self._read(message)
+        assert self._end is not None
+        end = given.clock + 1
+        # A late site contributes to a later exchange.
+        is_later = self._has_quorum and self._end < end <= study.num_steps
+        require(
+            not given.ends_run
+            and (end == self._end or is_later)
+            and study.has_exchange(given.clock),
+            f"an exchange at step {end:,}",
+        )
+        if given.sends_replica:
+            is_due = study.needs_mean(end) and self._allows_replicas
+            require(is_due, "this site's uncompressed parameters")
+        self._instruction, self._end = given, end

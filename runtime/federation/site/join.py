@@ -1,0 +1,399 @@
+"""Entry point of `diamondc join`: one site of a served run.
+
+The site dials the coordinator, and again whenever the connection breaks. Its compiled
+steps outlive the connection. Every message passes, from the member outwards:
+
+    ProgressLink -> GuardedLink -> CatchUpLink -> any MaskedLink -> PiecewiseLink
+    -> LeavingLink -> MeteredLink
+"""
+
+import contextlib
+import hashlib
+import random
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.actors.roles import warm_up_island
+from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.assembly.methods import open_batches
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.old_formats import CURRENT, FORMAT_2, Rules
+from diamond.runtime.data.options import Descriptions
+from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
+from diamond.runtime.federation import model_transfer, protocol
+from diamond.runtime.federation.disclosure import (
+    describe_model,
+    describe_study,
+    list_disclosures,
+)
+from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.network.site import (
+    Connection,
+    Identity,
+    copy_key,
+    enroll,
+)
+from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
+from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.record import read_site_file
+from diamond.runtime.federation.relay import PiecewiseLink
+from diamond.runtime.federation.results import decode_result, get_model_step
+from diamond.runtime.federation.site import consent, farewell
+from diamond.runtime.federation.site.audit import AuditLog, copy_consents
+from diamond.runtime.federation.site.catch_up import CatchUpLink
+from diamond.runtime.federation.site.consent import Earlier
+from diamond.runtime.federation.site.duties import SiteDuties
+from diamond.runtime.federation.site.guard import FinishedError, GuardedLink, require
+from diamond.runtime.federation.site.leaving import LeavingLink
+from diamond.runtime.federation.site.meter import Meter, MeteredLink
+from diamond.runtime.federation.site.progress import ProgressLink
+from diamond.runtime.federation.site.setup import Preview, SiteSetup
+from diamond.runtime.federation.study import Study, check_site_scheme, count_bytes
+from diamond.runtime.hub.imported.folder import Listing, check_pinned
+from diamond.runtime.policy import describe_statistics
+from diamond.runtime.policy.daily_limit import collect_policies
+from diamond.runtime.policy.limits import DataLimits
+from diamond.runtime.privacy.budget import check_budgets
+from diamond.runtime.privacy.promise import keeps_evaluations
+from diamond.runtime.storage.masks import mark_masked
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.sites import write_presence
+from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import WAY_OUT
+
+REDIAL_SECONDS = 2.0  # the first pause
+# Pauses grow to this multiple, so that a site meets a coordinator that waits a minute.
+BACKOFF, MAX_BACKOFF, JITTER = 1.6, 10.0, 0.2
+
+
+@dataclass(frozen=True, kw_only=True)
+class JoinOptions:
+    """How a site takes part.
+
+    Attributes:
+        root: Directory of the site's data. No file outside it is opened.
+        run_dir: Directory for its key, checkpoints and logs.
+        load: Parses the coordinator's scheme and holds it against the site's policy.
+        ask_consent: Shows a text, and returns how the site agrees, or raises.
+        policies: The site's policies, by the path of their ledger.
+        plugins: Result of `digest_plugins`.
+        timeout: Seconds of silence after which the site dials again.
+        who: The person or account that agrees, for the log.
+        descriptions: Has the site's own description of its table, if there is one.
+    """
+
+    root: Path
+    run_dir: Path
+    load: Callable[[str], Scheme]
+    ask_consent: Callable[[str, Earlier], str | None]
+    policies: Mapping[Path, Policy] = field(default_factory=dict)
+    plugins: Mapping[str, str] = field(default_factory=dict)
+    timeout: float = 30.0
+    who: str = ""
+    descriptions: Descriptions | None = None
+
+
+def join_study(
+    invitation: str, name: str, options: JoinOptions, progress: Progress
+) -> tuple[TrainingResult, int]:
+    """Trains as a site until the run has ended and this site has the model.
+
+    Returns:
+        The result, and the bytes that have left the site during the whole run.
+
+    Raises:
+        SetupError: If the coordinator refuses the site, or asks for too much.
+        RunError: If the data is unusable, or a quota of bytes is used up.
+    """
+    with contextlib.ExitStack() as stack:
+        run = stack.enter_context(open_run(options.run_dir, name))
+        stack.callback(progress.stop)
+        site_file = read_site_file(run.path)
+        if run.list_saved_steps() and not site_file.run:
+            raise SetupError(f"{run.path} has another run; {WAY_OUT}")
+        write_presence(run.path, is_waiting=True)
+        stack.callback(write_presence, run.path)
+        nearby = [*options.root.glob("runs/*"), *run.path.parent.glob("*")]
+        if former := copy_key(invitation, nearby, run.path):
+            progress.note(
+                f"took the key and consent from {former}, which keeps its log"
+            )
+            copy_consents(former, run.path)
+            site_file.bytes += read_site_file(former).bytes
+            site_file.write(run.path)
+        try:
+            # Until the site agrees, another folder may take the invitation over.
+            identity = enroll(invitation, run.path, renews=not site_file.accepted)
+        except ConnectionError as error:
+            raise SetupError(str(error)) from error
+        progress.note(f"this is site {identity.site} of `{name}`")
+        site = _Site(identity, run, options, progress, stack)
+        result = site.attend_until_finished()
+        return decode_result(result, run), site.meter.num_bytes
+
+
+class _Site:
+    """What a site keeps from one connection to the next."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        run: RunDirectory,
+        options: JoinOptions,
+        progress: Progress,
+        stack: contextlib.ExitStack,
+    ) -> None:
+        self._identity, self._run, self._options = identity, run, options
+        self._progress, self._stack = progress, stack
+        self._file = read_site_file(run.path)
+        self.meter = Meter(self._file, run.path)
+        self.meter.policies = options.policies
+        stack.callback(self.meter.close)
+        if not self._file.accepted:  # No connection counts the enrolment.
+            self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
+        self._audit = AuditLog(run.path, identity.address, stack)
+        self._backoff = 1.0
+        self._text = ""  # of the scheme
+        self._listing: Listing = {}
+        self._tokenizer: str | None = None  # the digest of the coordinator's
+        self._may_fetch = False
+        self._study: Study | None = None
+        self._max_bytes = 0  # in the arrays of a message from the coordinator
+
+    def attend_until_finished(self) -> dict[str, Any]:
+        """Returns the run's result, after as many connections as it takes."""
+        last_cause = ""
+        while True:
+            try:
+                return self._attend_once()
+            except ConnectionError as error:
+                self._progress.stop()
+                if self._file.result is not None:
+                    if self._study is None:
+                        self._progress.note(
+                            "the run has ended, and its coordinator cannot be reached; "
+                            "to train longer, join once it serves again"
+                        )
+                    return self._file.result
+                if str(error) != last_cause:
+                    last_cause = str(error)
+                    self._progress.note(f"{error}; trying again until Ctrl-C")
+            write_presence(self._run.path, is_waiting=True)
+            jitter = random.uniform(1 - JITTER, 1 + JITTER)
+            time.sleep(REDIAL_SECONDS * self._backoff * jitter)
+            self._backoff = min(self._backoff * BACKOFF, MAX_BACKOFF)
+
+    def _attend_once(self) -> dict[str, Any]:
+        timeout = self._options.timeout
+        connection = Connection(self._identity, timeout=timeout, check=self._check_size)
+        link = MeteredLink(connection, self.meter, self._audit)
+        try:
+            with connection:
+                try:
+                    return self._attend(link)
+                except ConnectionError:
+                    raise
+                except BaseException as error:
+                    cause = protocol.classify_failure(error)
+                    with contextlib.suppress(RunError):  # of the quota or the log
+                        link.send(Message({"kind": protocol.FAIL, "cause": cause}))
+                    raise
+        finally:
+            self.meter.count(link.num_bytes)
+
+    def _check_size(self, header: dict[str, Any], layouts: Layouts) -> None:
+        if count_bytes(layouts) > self._max_bytes:
+            raise ValueError("sent larger arrays than the plan has")
+
+    def _attend(self, link: Link) -> dict[str, Any]:
+        link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
+        self._check_offer(offer := link.receive())
+        self._backoff = 1.0
+        rules = FORMAT_2 if offer.header.get("format", 2) == 2 else CURRENT
+        study = self._study = self._study or self._prepare(link, rules)
+        site, policies = self._identity.site, list(self.meter.policies.values())
+        leaving = LeavingLink(link, self._progress.note)
+        pieces: Link = PiecewiseLink(leaving)
+        if is_masked(study.session.scheme):
+            pieces = MaskedLink(pieces, self._masks, study, self._models)
+        laps = CatchUpLink(pieces, self._duties.idle, study.num_steps)
+        guard = GuardedLink(laps, study, site, policies)
+        self._duties.get_history = lambda: guard.history
+        watched = ProgressLink(guard, study, self._log, self._progress, self._run.path)
+        member = RoundMember(self._duties, study.island, watched, study.session)
+        try:
+            with leaving.defer_signals(study.session.scheme):
+                with explain_out_of_memory(lambda: study.session.plan):
+                    member.run()
+                finish = link.receive()
+        except FinishedError as finished:
+            [finish] = finished.args
+        except ConnectionError:
+            if state := member.get_current_state():
+                self._duties.idle.hold(state, guard.history)
+            raise
+        del member  # frees its state
+        self._progress.stop()
+        result = farewell.obtain_model(link, finish, study, self._models)
+        # `predict` and `export` choose the best checkpoint by these.
+        for step, metrics in result["evaluations"]:
+            self._log.write_evaluation(step, metrics)
+        self._file.result = result
+        self._file.write(self._run.path)
+        with contextlib.suppress(QuotaError):
+            farewell.offer_model(link, get_model_step(result), study, self._models)
+        return result
+
+    def _check_offer(self, offer: Message) -> None:
+        """Checks that the run, its plugins and its scheme are the expected ones."""
+        text, run, plugins = map(offer.header.get, ("text", "run", "plugins"))
+        require(offer.kind == protocol.SCHEME, "work before it had sent a scheme")
+        if not (
+            isinstance(text, str) and isinstance(run, str) and type(plugins) is dict
+        ):
+            raise SetupError("the coordinator has sent a malformed scheme")
+        if self._file.accepted and self._file.run != run:
+            raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
+        protocol.check_plugins(plugins, self._options.plugins)
+        self._listing = model_transfer.parse_listing(offer.header.get("model"))
+        # Consent covers the files, whether or not the coordinator has marked its text.
+        text = model_transfer.mark_scheme(text, self._listing)
+        self._may_fetch &= text == self._text
+        self._tokenizer = offer.header.get("tokenizer")
+        farewell.check_tokenizer(self._study, self._tokenizer)
+        if self._study is not None and text != self._text:
+            raise SetupError(
+                "the coordinator now serves another scheme; join again to see it"
+            )
+        if self._file.accepted != _digest(text):
+            self._file.result = None
+        self._text, self._file.run = text, run
+        self._num_restarts = offer.header.get("restarts", 0)
+        if self._num_restarts != self._file.num_restarts:
+            self._study = self._file.result = None
+
+    def _obtain_files(self, link: Link, scheme: Scheme) -> None:
+        """Sees that the site has an imported model. No data has been opened yet."""
+        root, listing, site = self._options.root, self._listing, self._identity.site
+        folder, policies = get_folder(scheme.model), (*self.meter.policies.values(),)
+        require(bool(folder) == bool(listing), "the use of other files as the model")
+        check_pinned(listing, policies)
+        if not folder or model_transfer.has_model(root, folder, listing):
+            return
+        path = root / folder
+        DataLimits(scheme, root, policies).check_files(path / name for name in listing)
+        text = describe_study(scheme, site, self._identity.address, None, policies)
+        text += describe_model(listing, f"to be fetched into {str(path)!r}")
+        text += "\n  exact figures follow, and nothing about the data leaves until then"
+        how = self._options.ask_consent(text, Earlier(self._may_fetch))
+        if not self._may_fetch:
+            self._audit.add_consent(who=self._options.who, how=how, text=text)
+        self._may_fetch, self._max_bytes = True, model_transfer.PIECE_BYTES
+        model_transfer.fetch_model(link, path, listing, site, self._progress.note)
+
+    def _agree(self, scheme: Scheme, preview: Preview, scan: Any) -> None:
+        """Returns once the log has the site's consent to all that will leave."""
+        identity, note, run = self._identity, self._progress.note, self._file.run
+        if preview:
+            farewell.check_room(preview[1], self.meter.policies.values(), note)
+        policies = self.meter.policies.values()
+        text = describe_study(
+            scheme, identity.site, identity.address, preview, policies
+        )
+        text += describe_model(self._listing, "which this site has")
+        preprocessing = preview[0].fingerprint.preprocessing if preview else {}
+        names = consent.list_names(scan, preprocessing)
+        earlier, digest = self._audit.find_consent(run), _digest(self._text)
+        news = consent.describe_news(text, names, earlier) if earlier else ""
+        covers = earlier.get("scheme") == digest and not news
+        text += consent.describe_names(text, names) + news
+        how = self._options.ask_consent(text, Earlier(covers, earlier.get("how")))
+        if not covers:
+            who = self._options.who
+            self._audit.add_consent(
+                who=who, how=how, run=run, scheme=digest, text=text, names=names
+            )
+        self._file.accepted = digest
+        self._file.write(self._run.path)
+        note("waiting for the other sites to describe their data")
+
+    def _confirm(self, text: str) -> None:
+        how = self._audit.find_consent(self._file.run).get("how")
+        how = self._options.ask_consent(text, Earlier(False, how))
+        self._audit.add_consent(who=self._options.who, how=how, text=text)
+
+    def _prepare(self, link: Link, rules: Rules) -> Study:
+        """Agrees on the study, and compiles it."""
+        options, site, note = self._options, self._identity.site, self._progress.note
+        scheme = options.load(self._text)
+        check_site_scheme(scheme)
+        require(site < scheme.mesh[0].size, f"a scheme that has no site {site}")
+        policies = collect_policies(scheme, self._run.path, options.policies)
+        self.meter.policies = policies
+        check_budgets(scheme, self._run.path, policies, note)
+        self._obtain_files(link, scheme)
+        has_own = bool(options.policies)
+        reading = options.descriptions, rules
+        setup = SiteSetup(
+            scheme,
+            site,
+            options.root,
+            policies,
+            has_own,
+            note,
+            self._tokenizer,
+            *reading,
+        )
+        mark_masked(self._run.path, is_masked(scheme))
+        if is_masked(scheme):
+            own = self._file.run, self._run.path, options.policies.values()
+            self._masks = SiteMasks(self._identity, scheme, *own, self._confirm, note)
+            link = DescribingLink(link, self._masks)
+        agree = partial(self._agree, scheme)
+        study, has_changed = setup.open_study(link, agree, self._file.salt)
+        statistics = describe_statistics(scheme, study.session.data, has_digests=False)
+        disclosures = list_disclosures(study, statistics, policies.values())
+        self._models = ModelStore(study, self._run, note, disclosures)
+        if self._num_restarts != self._file.num_restarts:
+            note("the study starts anew, on the data that the sites have now")
+            self._models.discard()
+            self._file.num_restarts = self._num_restarts
+            self._file.write(self._run.path)
+        self._models.recover(has_changed)
+        self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
+        saved_step = max(self._run.list_saved_steps(), default=0)
+        self._log = self._stack.enter_context(MetricsLog(self._run.metrics, saved_step))
+        batches = open_batches(study.session, self._run, policies, note, is_served=True)
+        keep = (
+            self._log.write_evaluation if keeps_evaluations(policies.values()) else None
+        )
+        self._duties = SiteDuties(
+            study, site, self._models, self._progress, batches, keep
+        )
+        self._stack.callback(self._duties.close)
+        with self._progress.show_activity("compiling"):
+            warm_up_island(study.island, self._duties.trial_batch)
+        if not saved_step:
+            self._duties.show_start()
+        # The largest message gathers indices and values from every site.
+        shapes = study.session.data.example_shapes().values()
+        batch = [(x.dtype.name, x.shape) for x in shapes]
+        own_bytes = count_bytes([*study.list_common_layouts(0), *batch])
+        self._max_bytes = 4 * study.num_sites * own_bytes + 2**24
+        return study
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()

@@ -1,0 +1,85 @@
+"""Lets a site of a private run stop without costing the other sites any steps.
+
+If a study cannot go on without a site, as under masks, its loss sends all sites back to
+their last checkpoint. Every step that they repeat counts against their privacy budgets.
+A site that gets a stop signal therefore finishes its round, and sends LEAVE. The
+coordinator then has all sites save, and waits until they are back.
+"""
+
+import contextlib
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.federation import protocol
+from diamond.runtime.system.stop_signals import list_stop_signals
+
+
+class LeavingLink:
+    """A `Link` that puts off the first stop signal until all sites have saved.
+
+    Args:
+        link: Leads to the coordinator.
+        note: Receives messages for the user.
+    """
+
+    def __init__(self, link: Link, note: LogFn) -> None:
+        self._link, self._note = link, note
+        self._is_training = False
+        self._stop: Callable[[], Any] | None = None  # the handler that was put off
+
+    @contextlib.contextmanager
+    def defer_signals(self, scheme: Scheme) -> Iterator[None]:
+        """Surrounds the rounds, and then acts on a signal that came during them."""
+        # Without masks, a majority of the sites goes on, and repeats nothing.
+        needs_all = is_masked(scheme) or scheme.mesh[0].size <= 2
+        may_handle = threading.current_thread() is threading.main_thread()
+        with contextlib.ExitStack() as stack:
+            if scheme.train.privacy and needs_all and may_handle:
+                for number in list_stop_signals():
+                    if callable(handler := signal.getsignal(number)):
+                        signal.signal(number, partial(self._on_signal, handler))
+                        stack.callback(signal.signal, number, handler)
+            try:
+                yield
+            except ConnectionError:  # The coordinator hangs up once all have saved.
+                self._stop_if_asked()
+                raise
+        self._stop_if_asked()
+
+    def _on_signal(self, handler: Callable[..., Any], number: int, frame: Any) -> None:
+        if self._stop or not self._is_training:
+            handler(number, frame)
+            return
+        self._stop = partial(handler, number, None)
+        self._note(
+            "stopping after this round, so that no site has to repeat private steps; "
+            "repeat the signal to exit immediately"
+        )
+
+    def _stop_if_asked(self) -> None:
+        if self._stop:
+            self._stop()
+
+    def send(self, message: Message) -> None:
+        """Forwards a message, after a LEAVE if it ends the site's last round."""
+        if message.kind == READY:  # After a rollback, there is nothing left to save.
+            self._is_training = False
+            self._stop_if_asked()
+        elif message.kind == "done" and self._stop:
+            # The coordinator deals the next round as soon as it has every "done".
+            self._link.send(Message({"kind": protocol.LEAVE}))
+        self._link.send(message)
+
+    def receive(self) -> Message:
+        """Returns the coordinator's next message."""
+        message = self._link.receive()
+        self._is_training |= message.kind == "train"
+        return message

@@ -1,0 +1,88 @@
+"""Counts every byte that leaves a site, and holds it against the site's policies.
+
+Bytes are recorded before they are sent, so a killed process can only overcount.
+"""
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.federation.network.site import Connection
+from diamond.runtime.federation.network.stream import estimate_sent_bytes
+from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.record import SiteFile
+from diamond.runtime.federation.site.audit import AuditLog
+from diamond.runtime.policy.daily_limit import charge_bytes
+
+# Recording this share of the total in advance keeps the number of writes logarithmic.
+ADVANCE = 0.02
+
+
+class Meter:
+    """A site's count of bytes, over all its connections.
+
+    Args:
+        site_file: Has the run's total.
+        run_dir: Where `site_file` is saved.
+
+    Attributes:
+        policies: The limits to keep, by the path of their ledger for `daily`.
+    """
+
+    def __init__(self, site_file: SiteFile, run_dir: Path) -> None:
+        self._file, self._run_dir = site_file, run_dir
+        self.policies: Mapping[Path, Policy] = {}
+        self.num_bytes = site_file.bytes
+
+    def reserve(self, total: int) -> None:
+        """Raises the run's total to `total`, or raises `QuotaError`."""
+        if total > self._file.bytes:
+            try:
+                self._record(total + int(ADVANCE * (total - 1)))
+            except QuotaError:
+                self._record(total)
+        self.num_bytes = max(self.num_bytes, total)
+
+    def count(self, total: int) -> None:
+        """Raises the total by bytes that have already left, such as heartbeats."""
+        with contextlib.suppress(QuotaError):
+            self.reserve(total)
+        self.num_bytes = max(self.num_bytes, total)
+
+    def close(self) -> None:
+        """Records the run's total without what was reserved in advance."""
+        self._file.bytes = self.num_bytes
+        self._file.write(self._run_dir)
+
+    def _record(self, total: int) -> None:
+        recorded = self._file.bytes
+        if refusal := charge_bytes(self.policies, self.num_bytes, recorded, total):
+            raise QuotaError(refusal)
+        self._file.bytes = total
+        self._file.write(self._run_dir)
+
+
+class MeteredLink:
+    """A `Link` that sends only what a `Meter` allows, and logs it first."""
+
+    def __init__(self, connection: Connection, meter: Meter, audit: AuditLog) -> None:
+        self._connection, self._meter, self._audit = connection, meter, audit
+        self._earlier_bytes = meter.num_bytes
+
+    @property
+    def num_bytes(self) -> int:
+        """The run's total as the connection has counted it, without queued messages."""
+        return self._earlier_bytes + self._connection.num_sent_bytes
+
+    def send(self, message: Message) -> None:
+        """Queues a message, or raises `QuotaError`."""
+        so_far = max(self._meter.num_bytes, self.num_bytes)
+        self._meter.reserve(so_far + estimate_sent_bytes(message))
+        self._audit.add_message(message)
+        self._connection.send(message)
+
+    def receive(self) -> Message:
+        """Blocks until the coordinator's next message arrives."""
+        return self._connection.receive()

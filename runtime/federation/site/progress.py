@@ -1,0 +1,84 @@
+"""Shows and logs a site's own training, as its messages pass."""
+
+import time
+from pathlib import Path
+from statistics import fmean
+
+from diamond.runtime.actors.journal import choose_log_interval
+from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.federation.study import Study
+from diamond.runtime.storage.sites import write_presence
+from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLog
+
+
+class ProgressLink:
+    """A `Link` that reports the rounds of a checked link to `progress` and `log`."""
+
+    def __init__(
+        self,
+        link: Link,
+        study: Study,
+        log: MetricsLog,
+        progress: Progress,
+        run_dir: Path,
+    ) -> None:
+        self._link, self._study, self._log, self._progress = link, study, log, progress
+        self._run_dir = run_dir
+        self._step: int | None = None
+        self._losses: list[float] = []
+        self._window_start = time.monotonic()
+
+    def send(self, message: Message) -> None:
+        """Forwards a message."""
+        self._link.send(message)
+        if message.kind == READY:
+            self._step = None
+            write_presence(self._run_dir, is_waiting=True)
+            self._progress.stop()
+            self._progress.note("ready; waiting for the next round")
+        elif message.kind == "done" and self._step is not None:
+            self._report(self._step, message.header["losses"])
+            if CONVERGED in message.header:  # A round of learning by sums has one step.
+                self._report_pass(self._step + 1, message.header[CONVERGED])
+
+    def _report_pass(self, step: int, is_done: bool) -> None:
+        if is_done:
+            self._log.write({"step": step, CONVERGED: True})
+        elif step == self._study.num_steps:
+            self._progress.note(NOT_CONVERGED)
+
+    def _report(self, start: int, losses: list[float]) -> None:
+        step = start + len(losses)
+        self._losses += losses
+        self._progress.advance(step)
+        session = self._study.session
+        has_loss = session.scheme.train.privacy is None
+        is_last = step == self._study.num_steps
+        if len(self._losses) >= (1 if is_last else choose_log_interval(session.scheme)):
+            now, loss = time.monotonic(), fmean(self._losses) if has_loss else None
+            num_examples = len(self._losses) * self._study.step_examples
+            rate = num_examples / (now - self._window_start)
+            self._progress.report_metrics(loss, rate)
+            record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
+            self._log.write(record)
+            self._losses, self._window_start = [], now
+        elif has_loss and len(self._losses) == step:  # No mean has been shown yet.
+            for number, loss in enumerate(losses, start + 1):
+                self._progress.report_loss(number, loss)
+
+    def receive(self) -> Message:
+        """Returns the next message."""
+        message = self._link.receive()
+        if message.kind == "train":
+            step = message.header["step"]
+            if self._step is None:
+                write_presence(self._run_dir)
+                self._log.rewind(step)
+                self._progress.start(step, max(step, self._study.num_steps))
+                self._losses, self._window_start = [], time.monotonic()
+            self._step = step
+        elif message.kind == "rollback":
+            self._progress.note("the run goes back to its latest checkpoint")
+        return message

@@ -1,0 +1,52 @@
+"""Checks a site's data, description and policy as `join` does, with no coordinator."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.explain import describe_reading
+from diamond.runtime.data.options import Descriptions
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.disclosure import describe_study
+from diamond.runtime.federation.site.setup import SiteSetup
+from diamond.runtime.federation.study import check_site_scheme
+from diamond.runtime.policy.daily_limit import collect_policies
+from diamond.runtime.privacy.budget import check_budgets
+from diamond.runtime.tables.sites.comparison import compare_sites
+
+
+def rehearse_site(
+    scheme: Scheme,
+    site: int,
+    own: Mapping[Path, Policy],
+    note: LogFn,
+    descriptions: Descriptions | None = None,
+) -> str:
+    """Returns what `join` would show in this directory, or raises what it would."""
+    check_site_scheme(scheme)
+    if site >= (num_sites := scheme.mesh[0].size):
+        raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
+    policies = collect_policies(scheme, Path(), own)
+    check_budgets(scheme, Path(), policies, note)
+    setup = SiteSetup(
+        scheme, site, Path(), policies, bool(own), note, None, descriptions
+    )
+    scans: list[Any] = []
+
+    def keep_scans(scan: Callable[[], Any]) -> list[Any]:
+        scans.extend(scan())
+        return [scans]
+
+    data, study = setup.open_alone(keep_scans)
+    reading, values = describe_reading(data.fingerprint.preprocessing), list[str]()
+    if reading and scans:  # The scales and levels show a wrong unit or code.
+        compare_sites({site: scans[site]}, scheme.data, values.append)
+    parts = (
+        describe_study(scheme, site, "the scheme", (data, study), policies.values()),
+        reading,
+        *values[:1],  # Warnings follow, which need a second site to be true.
+        "this site's data fits the scheme, and nothing was sent",
+    )
+    return "\n\n".join(filter(None, parts))

@@ -1,0 +1,172 @@
+"""Opens a site's data for a served scheme, and agrees on statistics with the others."""
+
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.preflight import preflight
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import GatherResults, LogFn, gather_locally, no_log
+from diamond.runtime.data.old_formats import CURRENT, Rules
+from diamond.runtime.data.options import Descriptions
+from diamond.runtime.data.sites.encodings import has_scans
+from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
+from diamond.runtime.federation import protocol, summaries
+from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.federation.site.guard import require
+from diamond.runtime.federation.study import Study, plan_study
+from diamond.runtime.policy.daily_limit import check_run
+from diamond.runtime.policy.enforcement import limit_passes
+
+Preview = tuple[Dataset, Study] | None
+
+
+@dataclass(frozen=True)
+class SiteSetup:
+    """Prepares one site's study.
+
+    Attributes:
+        scheme: What the coordinator serves, which `policies` allow.
+        site: The site's index.
+        root: The directory of its data.
+        policies: Its policies, by the path of their ledger.
+        has_own_policy: Whether one of them is not the scheme's.
+        note: Receives messages for the user.
+        known_tokenizer: The digest of the coordinator's tokenizer, if it has one.
+        descriptions: Has the site's own description of its table, if there is one.
+        rules: Those of the format in which the run began.
+    """
+
+    scheme: Scheme
+    site: int
+    root: Path
+    policies: Mapping[Path, Policy]
+    has_own_policy: bool
+    note: LogFn
+    known_tokenizer: str | None = None
+    descriptions: Descriptions | None = None
+    rules: Rules = CURRENT
+
+    @property
+    def _num_sites(self) -> int:
+        return self.scheme.mesh[0].size
+
+    def open_study(
+        self, link: Link, ask_consent: Callable[[Preview, Any], None], salt: str
+    ) -> tuple[Study, bool]:
+        """Returns the study, and whether its record has a change of this site's data.
+
+        Nothing is sent unless `ask_consent`, which also gets any scan, has returned.
+
+        Raises:
+            DataError: If the data is unusable, or a policy forbids its use.
+            LegalityError: If a duration that was given in epochs violates a policy.
+            InvalidSchemeError: If the model does not fit the data, or the run would
+                send more than a policy allows.
+        """
+        scheme = self.scheme
+        has_scan = has_scans(scheme)
+
+        def show(preview: Preview, scan: Any = None) -> None:
+            if preview is not None:
+                self._check(preview[1])
+            ask_consent(preview, scan)
+
+        def gather_scans(scan: Callable[[], Any]) -> list[Any]:
+            own = scan()
+            show(self._preview(), own[self.site])
+            scans = self._gather(link, protocol.SCAN, own[self.site])["values"]
+            # A site that comes late has to scale its rows as the others do.
+            own[self.site] = None
+            return [scans] * self._num_sites
+
+        data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
+        summary = summaries.summarize(scheme, data, self.site)
+        if not has_scan:
+            # An imported model may have classes that this site lacks.
+            may_not_fit = get_folder(scheme.model)
+            show(self._preview() if may_not_fit else (data, self._plan_alone(data)))
+        mark = summaries.mark_data(data, salt) if has_private_files(scheme) else ""
+        answer = self._gather(link, protocol.SUMMARY, summary, mark)
+        gathered, warnings = answer["values"], answer.get("warnings")
+        for warning in warnings if isinstance(warnings, list) else ():
+            self.note(f"warning: {clean_text(str(warning))}")
+        for value in gathered:
+            try:
+                summaries.check_summary(value, scheme)
+            except ValueError:
+                require(False, "the use of malformed counts")
+        # All must keep the training counts of the start, but it evaluates its own rows.
+        gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
+        study = self._plan(summaries.complete(scheme, data, gathered), self.note)
+        # Again, since the coordinator's means and categories can make other cells.
+        self._check(study)
+        preflight(study.session, self.note, self._num_sites)
+        return study, answer.get("has_changed") is True
+
+    def open_alone(self, gather: GatherResults) -> tuple[Dataset, Study]:
+        """Like `open_study`, as if all sites had this site's data. Sends nothing."""
+        data = self._open_data(gather, self.note)
+        self._check(study := self._plan_alone(data))
+        return data, study
+
+    def _check(self, study: Study) -> None:
+        limit_passes(study.session, self.root, self._list_policies())
+        total = study.estimate_sent_bytes()
+        check_run(study.session.scheme, self.policies.values(), total)
+
+    def _list_policies(self) -> list[Policy]:
+        # The scheme must not lower the default of `rows`.
+        return [*self.policies.values(), *([] if self.has_own_policy else [Policy()])]
+
+    def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
+        with wrap_value_errors():
+            return open_scheme_data(
+                self.scheme,
+                self.root,
+                self.site,
+                self._num_sites,
+                note,
+                gather,
+                self._list_policies(),
+                self.rules,
+                self.descriptions,
+            )
+
+    def _preview(self) -> Preview:
+        # A site may have too few classes to make a model of its own.
+        with contextlib.suppress(DataError):
+            data = self._open_data(gather_locally, no_log)
+            with contextlib.suppress(InvalidSchemeError):
+                return data, self._plan_alone(data)
+        return None
+
+    def _plan_alone(self, data: Dataset) -> Study:
+        own = summaries.summarize(self.scheme, data, self.site)
+        data = summaries.complete(self.scheme, data, [own] * self._num_sites)
+        return self._plan(data, no_log)
+
+    def _plan(self, data: Dataset, note: LogFn) -> Study:
+        study = plan_study(
+            self.scheme, self.root, data, note, is_traced=False, rules=self.rules
+        )
+        study.known_tokenizer = self.known_tokenizer
+        return study
+
+    def _gather(
+        self, link: Link, kind: str, value: Any, mark: str = ""
+    ) -> Mapping[str, Any]:
+        link.send(Message({"kind": kind, "value": value, "mark": mark}))
+        answer = link.receive()
+        values: Any = answer.header.get("values")
+        is_complete = isinstance(values, list) and len(values) == self._num_sites
+        require(answer.kind == protocol.GATHERED and is_complete, "an early start")
+        return answer.header

@@ -1,0 +1,193 @@
+"""Reads conversations one at a time, and gives all their layouts one form."""
+
+import contextlib
+import io
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from diamond.runtime.data.readers.corpus import DECOMPRESSORS, ENCODINGS, READ_ERRORS
+from diamond.runtime.failures import DataError, as_data_error
+
+MAX_CHARACTERS = 2**26  # of a line, or of a file that is one JSON array
+ONE_A_LINE = "write each conversation as JSON on one line"
+ROLES = {role: role for role in ("system", "developer", "user", "assistant", "tool")}
+ROLES |= dict.fromkeys(("gpt", "model", "function_call"), "assistant")
+ROLES |= dict.fromkeys(("observation", "ipython", "function"), "tool")
+ROLES |= {"human": "user"}
+LISTS = "messages", "conversations", "conversation"
+SWITCHES = "weight", "train", "training", "loss"  # With 0, an answer is not learned.
+
+
+class Chat(NamedTuple):
+    """A conversation as templates take it, with the indices of the turns to learn."""
+
+    place: str
+    turns: list[dict[str, Any]]
+    tools: list[Any] | None
+    answers: list[int]
+    unread_fields: tuple[str, ...] = ()
+
+
+def read_chats(path: Path) -> Iterator[Chat]:
+    """Yields a file's conversations, or raises `DataError` with a place and a cause."""
+    errors = *READ_ERRORS, ValueError, RecursionError
+    with as_data_error(f"{path} cannot be read", errors):
+        for position, record in _read_records(path):
+            place = f"{path}, {position}"
+            try:
+                chat = _parse_chat(place, _parse_json(record, "it"))
+                json.dumps(chat[1:], ensure_ascii=False).encode()
+                yield chat
+            except UnicodeError:
+                cause = "it is not UTF-8, or has half of a surrogate pair"
+                raise DataError(f"{place}: {cause}") from None
+            except RecursionError:
+                raise DataError(f"{place}: it is nested too deeply") from None
+            except (ValueError, TypeError) as error:
+                raise DataError(f"{place}: {error}") from None
+
+
+def _read_records(path: Path) -> Iterator[tuple[str, Any]]:
+    with path.open("rb") as raw:
+        head = raw.read(16)
+    if head.startswith(b"PAR1"):
+        from pyarrow.parquet import ParquetFile
+
+        with ParquetFile(path, buffer_size=2**20, pre_buffer=False) as table:
+            rows = (row for part in table.iter_batches(256) for row in part.to_pylist())
+            yield from ((f"row {n}", _drop_nulls(x)) for n, x in enumerate(rows, 1))
+        return
+    openers = [opener for key, opener in DECOMPRESSORS.items() if re.match(key, head)]
+    with openers[0](path) if openers else path.open("rb") as raw:
+        marked = (name for name, x in ENCODINGS.items() if raw.peek(4).startswith(x))
+        file = io.TextIOWrapper(raw, next(marked, "utf-8"), "surrogateescape")
+        for number, line in enumerate(
+            iter(lambda: file.readline(MAX_CHARACTERS), ""), 1
+        ):
+            is_array = number == 1 and line.lstrip("\ufeff \t").startswith("[")
+            line += file.read(MAX_CHARACTERS) if is_array else ""
+            if len(line) >= MAX_CHARACTERS:
+                raise ValueError(
+                    f"the value in line {number} is too long: {ONE_A_LINE}"
+                )
+            line = line.lstrip("\ufeff").rstrip()  # Joined files have several marks.
+            if is_array:
+                items = _parse_json(line, "it")
+                yield from ((f"item {n}", x) for n, x in enumerate(items, 1))
+            elif line:
+                yield f"line {number}", line
+
+
+def _drop_nulls(value: Any) -> Any:
+    """Parquet gives each object the keys of all others, which a template would show."""
+    if isinstance(value, dict):
+        return {key: _drop_nulls(x) for key, x in value.items() if x is not None}
+    return [*map(_drop_nulls, value)] if isinstance(value, list) else value
+
+
+def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Two messages without `}, {` between them would be read as the second."""
+    if len(fields := dict(pairs)) < len(pairs):
+        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"an object has the field {key!a:.40} twice")
+    return fields
+
+
+def _parse_json(value: Any, name: str) -> Any:
+    if not isinstance(value, str):
+        return value
+    try:
+        return json.loads(value or "null", object_pairs_hook=_make_object)
+    except json.JSONDecodeError as error:
+        cause = error if error.lineno > 1 else f"{error.msg}: column {error.colno}"
+        raise ValueError(f"{name} is not JSON ({cause}): {ONE_A_LINE}") from None
+
+
+def _parse_chat(place: str, record: Any) -> Chat:
+    prompt: list[Any] = []
+    if isinstance(record, dict):
+        record = {key: value for key, value in record.items() if value is not None}
+    rest: Any  # It loses each field that is read.
+    match record:
+        case {**rest} if keys := [key for key in LISTS if key in rest]:
+            turns = _parse_json(rest.pop(keys[0]), "the list of messages")
+        case {"prompt": list(prompt), "completion": list(turns), **rest}:
+            pass
+        case {"prompt": ask, "completion": say, **rest} | {
+            "instruction": ask,
+            "output": say,
+            **rest,
+        }:
+            prompt = []
+            history: Any = rest.pop("history", [])
+            if (given := rest.pop("input", "")) != "":
+                if not (isinstance(ask, str) and isinstance(given, str)):
+                    raise ValueError("`input`, or the question before it, is not text")
+                ask += f"\n\n{given}"
+            if not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
+                raise ValueError("`history` must be a list of `[question, answer]`")
+            turns = [
+                {"role": role, "content": content}
+                for pair in (*history, (ask, say))
+                for role, content in zip(("user", "assistant"), pair, strict=True)
+            ]
+        case _:
+            found = [*record] if isinstance(record, dict) else type(record).__name__
+            raise ValueError(
+                "expected an object with `messages`, `conversations`, `prompt` and "
+                f"`completion`, or `instruction` and `output`, but got {found!a:.80}"
+            )
+    tools = _parse_json(rest.pop("tools", None), "`tools`") or None
+    if not isinstance(turns, list) or not isinstance(tools, list | None):
+        raise ValueError("the messages, and any `tools`, must be lists")
+    parsed = [_parse_turn(x, f"message {n}") for n, x in enumerate(prompt + turns, 1)]
+    if record.get("system") and all(turn["role"] != "system" for turn in parsed):
+        system = {"role": "system", "content": rest.pop("system")}
+        parsed.insert(0, _parse_turn(system, "`system`"))
+    answers = [
+        index
+        for index in range(len(parsed) - len(turns), len(parsed))
+        if parsed[index]["role"] == "assistant"
+        and all(parsed[index].get(key, 1) for key in SWITCHES)
+    ]
+    if not answers:
+        raise ValueError("it has no answer to learn: add a message of the `assistant`")
+    return Chat(place, parsed, tools, answers, tuple(str(x) for x in rest if rest[x]))
+
+
+def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
+    if not isinstance(turn, dict):
+        raise ValueError(f"{name} is not an object with `role` and `content`")
+    turn = {key: value for key, value in turn.items() if value not in (None, [])}
+    role = str(turn.get("role", turn.get("from"))).strip().lower()
+    has_calls = "tool_calls" in turn or "function_call" in turn
+    content = turn.get("content", turn.get("value", "" if has_calls else None))
+    if role not in ROLES:
+        expected = "expected `system`, `user`, `assistant` or `tool`"
+        raise ValueError(f"{name} has the role {role!a:.40}, {expected}")
+    if role == "function_call":
+        turn["function_call"], content = content, ""
+    if calls := _parse_json(turn.pop("function_call", None), name):
+        calls = calls if isinstance(calls, list) else [calls]
+        turn["tool_calls"] = [{"type": "function", "function": x} for x in calls]
+    if isinstance(content, list):
+        with contextlib.suppress(TypeError, KeyError):  # An image is refused below.
+            content = "".join(part["text"] for part in content)
+    if not isinstance(content, str):
+        raise ValueError(f"the `content` of {name} is missing, or is not text")
+    for key in SWITCHES:
+        if turn.get(key, 1) not in (0, 1):
+            raise ValueError(f"the `{key}` of {name} is neither 0 nor 1")
+    for call in turn.get("tool_calls", ()):
+        match call:
+            case {"function": {"name": str()} as used} | ({"name": str()} as used):
+                # OpenAI's files have them as text, which templates would quote again.
+                subject = f"`arguments` of {name}"
+                used["arguments"] = _parse_json(used.get("arguments"), subject) or {}
+            case _:
+                raise ValueError(f"a tool call of {name} has no `name`")
+    return {**turn, "role": ROLES[role], "content": content}

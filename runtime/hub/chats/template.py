@@ -1,0 +1,126 @@
+"""A model's chat template, which turns a conversation into the text that it reads.
+
+A template is code from a downloaded folder, so it runs in `sandbox.py`.
+"""
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.hub.chats import sandbox
+
+TEMPLATE = "chat_template.jinja"
+FOR_TOOLS = "additional_chat_templates/tool_use.jinja"
+SETTINGS = "chat_template.json", "special_tokens_map.json", "tokenizer_config.json"
+FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
+# For a model that has never chatted, and so knows no tokens for roles.
+PLAIN = b"""{{ bos_token }}{% for m in messages %}{{ m.role | capitalize }}:
+{{ m.content }}{{ eos_token if m.role == 'assistant' }}
+{% endfor %}{{ 'Assistant:\n' if add_generation_prompt }}"""
+
+
+class ChatTemplate:
+    """Renders conversations as `apply_chat_template` of `transformers` does.
+
+    Args:
+        files: The contents of a model's files, by name.
+        end_tokens: The tokens that could end an answer, if answers are to be located.
+
+    Raises:
+        DataError: If the files are corrupt, or have no template.
+
+    Example:
+        >>> template = ChatTemplate({TEMPLATE: b"Q: {{ messages[0].content }}"})
+        >>> template.render([{"role": "user", "content": "Why?"}])
+        'Q: Why?'
+    """
+
+    def __init__(
+        self, files: Mapping[str, bytes], end_tokens: Sequence[str] = ()
+    ) -> None:
+        errors = ValueError, TypeError, KeyError, RecursionError
+        with as_data_error("the settings of the model's tokenizer are corrupt", errors):
+            sources, self.tokens = _read_settings(files)
+        if not all(isinstance(source, str) and source for source in sources):
+            raise DataError(
+                "the model has no chat template: use its variant for chat, often named "
+                '`-Instruct`, or set `template = plain` or `template = "FILE.jinja"` '
+                "in `data chats`"
+            )
+        self.definition = json.dumps([sources, self.tokens, end_tokens], sort_keys=True)
+        self._process: Any = None
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Any] | None = None,
+        add_generation_prompt: bool = False,
+    ) -> str:
+        """Returns the text, with all its special tokens, or raises `DataError`."""
+        [(text, error)] = self.call(
+            [("render", messages, tools, add_generation_prompt)]
+        )
+        if error is not None:
+            raise DataError(f"the chat template fails: {error}")
+        return str(text)
+
+    def call(self, calls: Sequence[Sequence[Any]]) -> list[Any]:
+        """Returns `[result, error]` for each `(method, *arguments)` of `Renderer`."""
+        request = json.dumps(calls) + "\n"
+        # A call that is interrupted must not leave its replies to the next one.
+        process, self._process = self._process, None
+        if process is None:
+            process = subprocess.Popen(
+                [sys.executable, "-P", sandbox.__file__],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,  # Ctrl-C is for the caller.
+            )
+            weakref.finalize(self, _stop, process)
+            request = f"{self.definition}\n{request}"
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.write(request.encode())
+            process.stdin.flush()
+        replies: list[Any] = []
+        for _ in calls:
+            if not (line := process.stdout.readline()).endswith(b"\n"):
+                error = f"its process ended with status {process.wait()}"
+                if process.returncode == -signal.SIGPROF:
+                    error = f"it computes for more than {sandbox.MAX_SECONDS} s"
+                return replies + [[None, error]] * (len(calls) - len(replies))
+            replies.append(json.loads(line))
+        self._process = process
+        return replies
+
+
+def _stop(process: "subprocess.Popen[bytes]") -> None:
+    with contextlib.suppress(BrokenPipeError), process:
+        process.kill()
+
+
+def _read_settings(files: Mapping[str, bytes]) -> tuple[list[Any], dict[str, str]]:
+    """Returns the templates without and with tools, and the special tokens by name."""
+    settings: dict[str, Any] = {}
+    for name in SETTINGS:
+        found = {**json.loads(files.get(name, b"{}"))}
+        settings |= {key: value for key, value in found.items() if value is not None}
+    default = for_tools = settings.get("chat_template")
+    if TEMPLATE in files:
+        default = files[TEMPLATE].decode("utf-8-sig")
+        for_tools = files.get(FOR_TOOLS, b"").decode()
+    elif isinstance(default, list):
+        named = {entry["name"]: entry["template"] for entry in default}
+        default, for_tools = named.get("default"), named.get("tool_use")
+    tokens = {
+        key: value["content"] if isinstance(value, dict) else value
+        for key, value in settings.items()
+        if key.endswith("_token") and isinstance(value, str | dict)
+    }
+    return [default, for_tools or default], tokens

@@ -1,0 +1,160 @@
+"""Recognizes a user's PyTorch model or loss, and converts it for training in JAX.
+
+A user may give Diamond a Flax module, a PyTorch module, or a model that `diamondc
+import` has converted, with a loss written in either library. The PyTorch parts are
+wrapped by `torch_parts.py`, and the others pass through unchanged. PyTorch is optional
+and slow to import, so it is imported only where a part may need it.
+"""
+
+import dis
+import functools
+import inspect
+import sys
+import zlib
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.vocabulary.data import Digits, Images
+from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE
+from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
+from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.registry import term_name
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.console.user_warnings import warn_user
+from diamond.runtime.hub.graphs.graph_file import format_model
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.imported.model import ImportedModel
+from diamond.runtime.tasks.user_code.user_parts import UserParts
+
+
+def is_torch_module(value: object) -> bool:
+    """Returns whether a value is a `torch.nn.Module`, without importing PyTorch."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.nn.Module)
+
+
+def collect_model_files(model: object) -> Mapping[str, bytes]:
+    """Returns the files of a PyTorch model, such as its graph, that a run stores."""
+    if isinstance(model, GraphModule):
+        return {GRAPH_FILE: format_model(model.graph_model)}
+    return model.files if isinstance(model, ImportedModel) else {}
+
+
+def describe_weights(model: object) -> dict[str, str]:
+    """Returns a checksum of a PyTorch module's weights, for processes to compare.
+
+    PyTorch seeds each process at random by default, so their initial weights may
+    differ. The checksum covers the last 64 values of each parameter.
+    """
+    if not isinstance(model, GraphModule):
+        return {}
+    arrays = jax.tree.leaves(nnx.state(model, nnx.Param))
+    digest = zlib.crc32(b"".join(np.asarray(x).flat[-64:].tobytes() for x in arrays))
+    return {"the initial weights (see `torch.manual_seed`)": f"{digest:08x}"}
+
+
+def convert_for_training(
+    scheme: Scheme, parts: UserParts, has_own_data: bool
+) -> UserParts:
+    """Returns the user's `parts`, with a PyTorch model or loss wrapped for JAX.
+
+    `has_own_data` says that the data comes from Python, and so keeps its layout.
+
+    Raises:
+        ValueError: If the scheme cannot train a PyTorch model.
+    """
+    model: Any = parts.model
+    loss = parts.loss
+    is_live, is_imported = is_torch_module(model), isinstance(model, ImportedModel)
+    if is_live or is_imported:
+        _check_scheme(scheme)
+    is_torch_loss = is_torch_module(loss)
+    if (is_live or is_imported) and loss is not None and not is_torch_loss:
+        # The loss's library is read from its code, and not found by trying it. A call
+        # such as `.var()` runs in both libraries, with different results.
+        plugin = getattr(loss, "__self__", None)
+        code = plugin.function if isinstance(plugin, PluginLoss) else loss
+        packages = _list_packages(code)
+        uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
+        is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
+    if not (is_live or is_torch_loss):
+        return parts
+    from diamond.runtime.hub import torch_parts
+
+    has_images = is_live and not has_own_data and _has_images(scheme)
+    source = _unwrap(model) if is_live else None
+    if is_live:
+        if not any(layer.training for layer in model.modules()):
+            warn_user(
+                f"`{type(source).__name__}` is in evaluation mode, so it trains "
+                "without dropout and with fixed batch statistics: pass `model.train()`"
+            )
+        model = torch_parts.convert_module(
+            source,
+            scheme.train.seed,
+            has_images=has_images and not is_torch_loss,
+            wants_logits=loss is None or is_torch_module(loss),
+        )
+    functions: dict[str, Any] = {
+        name: torch_parts.TorchLoss(function, source, has_images=has_images)
+        for name, function in (("loss", loss), ("forward", parts.forward))
+        if is_torch_loss and function is not None
+    }
+    return replace(parts, model=model, **functions)
+
+
+def _list_packages(function: Any) -> set[str]:
+    """Returns the packages that a function's own code imports, or names a member of."""
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    function = function if inspect.isroutine(function) else function.__call__
+    values = list(inspect.getclosurevars(function).nonlocals.values())
+    names, steps = [], list(dis.get_instructions(function))
+    for step in steps:
+        if inspect.iscode(step.argval):  # such as a comprehension
+            steps += dis.get_instructions(step.argval)
+        elif step.opname == "LOAD_GLOBAL":
+            values.append(function.__globals__.get(step.argval))
+        elif step.opname == "IMPORT_NAME":
+            names.append(step.argval)
+    names += [module.__name__ for module in map(inspect.getmodule, values) if module]
+    return {name.partition(".")[0] for name in names}
+
+
+def _unwrap(module: Any) -> Any:
+    return getattr(module, "_orig_mod", module)  # `torch.compile` wraps it.
+
+
+def _check_scheme(scheme: Scheme) -> None:
+    """Refuses settings that need a model's separate layers, which a graph lacks."""
+    words = [term_name(x) for _, x in iter_strategies(scheme, Pipeline, Rows)]
+    words += ["remat"] * (scheme.train.remat != "none")
+    if words:
+        raise ValueError(
+            f"`{words[0]}` cannot split a PyTorch model into its layers{NOT_BUILT}: "
+            "save memory with `zero`, `accumulate` or `offload = optimizer`"
+        )
+
+
+def convert_for_inference(
+    scheme: Scheme, model: Any, *, has_own_data: bool, has_user_loss: bool
+) -> GraphModule:
+    """Wraps a PyTorch module so that it takes the examples of `predict`."""
+    from diamond.runtime.hub.torch_parts import convert_module
+
+    has_images = not has_own_data and _has_images(scheme)
+    return convert_module(
+        _unwrap(model), 0, has_images=has_images, wants_logits=not has_user_loss
+    )
+
+
+def _has_images(scheme: Scheme) -> bool:
+    """Whether `x` has its channels last, where PyTorch expects them first."""
+    return isinstance(scheme.data, Digits | Images)

@@ -1,0 +1,176 @@
+"""Runs the graph of a PyTorch model in JAX, node by node.
+
+Each node names an operator, whose *row* in the table of `operators/` is a JAX function.
+The loop over the nodes runs only while JAX traces, so the compiled program has no
+interpreter in it. Around each call, the interpreter chooses the precision, supplies
+random numbers, and applies LoRA adapters.
+
+A batch may be split over devices. `axes` names the axes of the device mesh over which
+batch statistics are then *pooled*, or averaged, so that batch normalization sees the
+examples of all those devices.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from diamond.compiler.step.model_variables import is_float
+from diamond.runtime.hub.graphs.graph import Graph, Node, Ref, iter_refs
+from diamond.runtime.hub.graphs.operators.table import (
+    PRODUCTS,
+    find_row,
+    list_arguments,
+)
+from diamond.runtime.models.example_keys import make_shared_key
+
+MAX_VALUES = 2**40  # in one result, for the global batch
+MAX_RANK = 16
+
+
+class LowRank(NamedTuple):
+    """A weight with a LoRA adapter, which stands for `weight + b @ a`."""
+
+    weight: jax.Array
+    a: jax.Array
+    b: jax.Array
+
+
+# `jit` caches the trace, so shape checks, planning and compilation share one. While JAX
+# traces, operators allocate no arrays, however large their results are.
+@functools.partial(jax.jit, static_argnames=("graph", "axes"), inline=True)
+def run_graph(
+    graph: Graph,
+    inputs: Sequence[Any],
+    tensors: Mapping[str, Any],
+    key: jax.Array | None = None,
+    axes: tuple[str, ...] = (),
+) -> tuple[list[Any], dict[str, Any]]:
+    """Returns a graph's outputs, and the new values of buffers, pooled over `axes`.
+
+    Raises:
+        ValueError: If an operator refuses its arguments, or a result is too large.
+    """
+    frame = _Frame(graph, inputs, tensors, key, axes)
+    for index, node in enumerate(graph.nodes):
+        try:
+            frame.run(index, node)
+        except Exception as error:  # A stored graph may pass anything to any row.
+            place = node.place or f"at node {index} of the graph"
+            raise ValueError(f"`{node.op}` fails {place}: {error}") from error
+    updates = {}
+    for name, ref in graph.updates.items():
+        value, old = jax.lax.stop_gradient(jnp.asarray(frame.read(ref))), tensors[name]
+        if value.shape != old.shape:
+            raise ValueError(f"the graph changes the shape of the buffer `{name}`")
+        if axes and is_float(value) and ref not in frame.pooled:
+            value = jax.lax.pmean(value, axes)
+        updates[name] = value.astype(old.dtype)
+    return [jnp.asarray(frame.read(ref)) for ref in graph.outputs], updates
+
+
+class _Frame:
+    """The values that one run of a graph has computed so far.
+
+    `pooled` holds the results that are already averaged over the devices.
+    """
+
+    def __init__(
+        self, graph: Graph, inputs: Any, tensors: Any, key: Any, axes: tuple[str, ...]
+    ) -> None:
+        dtypes = {x.dtype.name for x in jax.tree.leaves((inputs, tensors))}
+        self._float = jnp.dtype("float64" if "float64" in dtypes else "float32")
+        self._key, self._axes = key, axes
+        self._values = {"input": inputs, "tensor": tensors, "node": []}
+        self._values["constant"] = [jnp.asarray(x) for x in graph.constants]
+        # These values depend on a weight that was rounded to bf16. Only their products
+        # run in bf16, so that others, such as rotary angles, keep their precision.
+        self._learned = {
+            Ref("tensor", name)
+            for name, x in tensors.items()
+            if jax.tree.leaves(x)[0].dtype == jnp.bfloat16
+        }
+        self.pooled: set[Ref] = set()
+
+    def read(self, value: Any, dtype: Any = None) -> Any:
+        """Resolves an argument to its value, and casts floats to `dtype`.
+
+        Without `dtype`, floats are fp32, or fp64 if an input or a tensor is.
+        """
+        if isinstance(value, Ref):
+            value = self._values[value.kind][value.key]
+        if isinstance(value, LowRank):
+            value = value.weight + jnp.tensordot(value.b, value.a, 1)
+        if isinstance(value, list | tuple):
+            return [self.read(x, dtype) for x in value]
+        if hasattr(value, "dtype") and is_float(value):
+            return value.astype(dtype or self._float)
+        return value
+
+    def run(self, index: int, node: Node) -> None:
+        """Computes the next node."""
+        row: Any = find_row(node.op)
+        name, ref = node.op.partition(".")[0], Ref("node", index)
+        if not self._learned.isdisjoint(iter_refs(node.args)):
+            self._learned.add(ref)
+        # As under PyTorch's autocast, only matrix products, convolutions and attention
+        # run in bf16.
+        dtype = jnp.bfloat16 if name in PRODUCTS and ref in self._learned else None
+        args = {
+            key: self.read(x, None if key == "attn_mask" else dtype)
+            for key, x in node.args.items()
+        }
+        if name == "getitem":
+            self.pooled |= {ref} if node.args["x"] in self.pooled else set()
+        elif any(isinstance(args.get(key), list | str) for key in ("x", "other")):
+            # Multiplying a list or a string would repeat it, and could exhaust memory.
+            raise ValueError("it takes a tensor or a number")
+        if (word := args.get("dtype")) is not None:
+            wide = {"float": self._float, "int": int, "complex": complex}
+            args["dtype"] = jnp.result_type(wide.get(word, word))
+        wanted = list_arguments(row)
+        if "draw" in wanted:
+            args["draw"] = self._make_draw(index, node.batch_dim)
+        if "axes" in wanted:
+            # PyTorch writes instance norm as a batch norm with the examples among its
+            # channels. Those statistics belong to single examples, and are not pooled.
+            is_pooled = node.batch_dim not in (None, 1)
+            args["axes"] = self._axes if is_pooled else ()
+            self.pooled |= {ref} if is_pooled else set()
+        weight = node.args.get("weight") if name == "linear" else None
+        if weight and isinstance(x := self._values[weight.kind][weight.key], LowRank):
+            # Applying the factors in turn spares a gradient of the weight's size.
+            args["weight"], a, b = self.read(list(x), dtype)
+            result = row(**args) + args["x"] @ a.T @ b.T
+        else:
+            result = row(**args)
+        for leaf in jax.tree.leaves(result):
+            shape = (abs(leaf),) if isinstance(leaf, int) else jnp.shape(leaf)
+            if math.prod(shape) > MAX_VALUES or len(shape) > MAX_RANK:
+                raise ValueError(f"a result of shape {shape} is too large")
+        self._values["node"].append(result)
+
+    def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:
+        """Returns the function by which the node at `index` draws random numbers.
+
+        Diamond's keys give each example, along the first dim, its own numbers, however
+        the batch is split over devices. So the batch dim is drawn first and then moved
+        into place. A draw without a batch dim is the same for all examples.
+        """
+        key = None
+
+        def draw(sample: Callable[..., Any], shape: Sequence[int]) -> Any:
+            nonlocal key
+            if self._key is None:
+                raise ValueError("only the loss of a PyTorch module may draw numbers")
+            key = jax.random.fold_in(self._key if key is None else key, index)
+            if batch_dim is None:
+                return sample(make_shared_key(key), tuple(shape))
+            sizes = list(shape)
+            drawn = sample(key, (sizes.pop(batch_dim), *sizes))
+            return jnp.moveaxis(drawn, 0, batch_dim)
+
+        return draw

@@ -1,0 +1,98 @@
+"""Wraps a PyTorch model's graphs and tensors in a Flax NNX module.
+
+The module has the same tree of layers as the original, so its parameters keep their
+PyTorch names. The layers only hold tensors, and the graph does all the computing.
+"""
+
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax.numpy as jnp
+from flax import nnx
+
+from diamond.runtime.hub.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
+from diamond.runtime.hub.graphs.interpreter import LowRank, run_graph
+from diamond.runtime.models.adapters import WeightAdapter
+from diamond.runtime.models.sharded_layers import PoolsVariables
+
+
+class Layer(nnx.Module):
+    """Holds the tensors and the layers of a PyTorch module, and computes nothing."""
+
+
+class GraphModule(PoolsVariables):
+    """A PyTorch model as an NNX module, with parameters such as `layer1/0/bn1/weight`.
+
+    Args:
+        model: The graphs, and the description of the tensors.
+        rngs: The source of keys for dropout and other random draws.
+        weights: The values of the float tensors by their dotted names. Without them,
+            those tensors start as zeros.
+    """
+
+    def __init__(
+        self,
+        model: GraphModel,
+        rngs: nnx.Rngs,
+        weights: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.graph_model, self.graph_name = model, model.name
+        self.graph_rngs = rngs["dropout"].fork()
+        self.deterministic, self.pooled_axes = False, ()
+        for name, spec in model.tensors.items():
+            if spec.kind == "constant":
+                continue
+            *path, last = name.split(".")
+            layer: Any = self
+            for part in path:
+                if not isinstance(getattr(layer, part, None), Layer):
+                    _attach(layer, part, Layer(), name)
+                layer = getattr(layer, part)
+            value: Any = spec.value
+            if value is None:
+                value = weights[name] if weights else jnp.zeros(spec.shape, "float32")
+            _attach(layer, last, _make_variable(spec, jnp.asarray(value)), name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Calls the model on JAX's arrays."""
+        return self.graph_model.call(self, args, kwargs)
+
+    def run_graph(self, graph: Graph, inputs: Sequence[Any]) -> list[Any]:
+        """Runs a graph on this module's tensors, and updates the buffers."""
+        tensors, variables = {}, {}
+        for name, spec in self.graph_model.tensors.items():
+            if spec.kind == "constant":
+                tensors[name] = spec.value
+                continue
+            *path, last = name.split(".")
+            layer: Any = functools.reduce(getattr, path, self)
+            variables[name] = getattr(layer, last)
+            value = variables[name].get_value()
+            adapter = getattr(layer, "adapter", None)
+            if spec.role and isinstance(adapter, WeightAdapter):
+                value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
+            tensors[name] = value
+        # An evaluation neither advances the key nor updates buffers. NNX would refuse
+        # such changes inside a JAX transformation that does not own the module.
+        key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
+        outputs, updates = run_graph(graph, inputs, tensors, key, self.pooled_axes)
+        for name, value in () if self.deterministic else updates.items():
+            variables[name].set_value(value)
+        return list(outputs)
+
+
+def _attach(layer: nnx.Module, part: str, value: Any, name: str) -> None:
+    if hasattr(layer, part):
+        raise ValueError(f"`{part}` of the tensor `{name}` is taken: rename that part")
+    setattr(layer, part, value)
+
+
+def _make_variable(spec: TensorSpec, value: Any) -> nnx.Variable[Any]:
+    """Returns the NNX variable of a tensor, with the names of a parameter's dims."""
+    if spec.kind == "buffer":
+        return nnx.BatchStat(value)
+    dims: tuple[str, ...] = ROLES[spec.role] if spec.role or value.ndim == 2 else ()
+    dims += dims[-1:] * (value.ndim - 2)
+    is_frozen = spec.kind == "frozen"
+    return nnx.Param(value, dims=dims, torch_role=spec.role, torch_frozen=is_frozen)

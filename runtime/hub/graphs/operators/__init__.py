@@ -1,0 +1,17 @@
+"""Implements PyTorch's tensor operators, known as ATen, in JAX.
+
+Each operator is one function, or *row*, in the table of `table.py`. Start there, for
+the conventions that all rows follow. The other modules each hold one kind of operator,
+and importing this package enters them all in the table. A row must match PyTorch's
+gradients as well as its values.
+"""
+
+from diamond.runtime.hub.graphs.operators import convolutions as convolutions
+from diamond.runtime.hub.graphs.operators import draws as draws
+from diamond.runtime.hub.graphs.operators import elementwise as elementwise
+from diamond.runtime.hub.graphs.operators import indexing as indexing
+from diamond.runtime.hub.graphs.operators import norms as norms
+from diamond.runtime.hub.graphs.operators import pools as pools
+from diamond.runtime.hub.graphs.operators import products as products
+from diamond.runtime.hub.graphs.operators import reductions as reductions
+from diamond.runtime.hub.graphs.operators import shapes as shapes

@@ -1,0 +1,354 @@
+"""Turns PyTorch code into a `Graph`, by way of `torch.export`.
+
+This module needs PyTorch, which is an optional dependency. `trace` takes three steps:
+
+1. `torch.export` runs the code on stand-in tensors whose batch size is a symbol. The
+   batch size is *free* if the code does not depend on it, and the graph then serves any
+   batch. Otherwise the graph accepts only the size that it was traced for.
+2. PyTorch decomposes the operators that the table in `operators/` lacks into simpler
+   ones.
+3. `_convert` copies the result into a `Graph`, and refuses operators that are still
+   unknown, with the line of the user's code that called them.
+"""
+
+import contextlib
+import io
+import keyword
+import logging
+import re
+import traceback
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+
+from diamond.runtime.hub.graphs.graph import (
+    Graph,
+    GraphModel,
+    Input,
+    Node,
+    Ref,
+    TensorSpec,
+)
+from diamond.runtime.hub.graphs.operators.table import find_call_problem, find_row
+from diamond.runtime.hub.graphs.torch_guards import guard_forward, list_tensors
+
+_DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
+_LIBRARIES = tuple(
+    f"{path}/" for path in (Path(torch.__file__).parent, Path(__file__).parents[2])
+)
+# A batch size counts as free if the code takes the same branches for all of these.
+_BATCH_SIZES = (*range(2, 20), 32, 64, 100, 128, 256, 512, 1024)
+
+
+def trace_model(
+    module: Any, function: Callable[..., Sequence[Any]], inputs: Sequence[Input]
+) -> GraphModel:
+    """Returns a model with two graphs of `function`, for training and evaluation."""
+    modes = ("train", "eval")
+    graphs = {mode: trace(module, function, inputs, mode == "train") for mode in modes}
+    return GraphModel(type(module).__name__, describe_tensors(module), graphs)
+
+
+def describe_tensors(module: Any) -> dict[str, TensorSpec]:
+    """Describes a module's `state_dict`. A tied tensor goes by its first name."""
+    names: dict[Any, list[str]] = {}
+    for name, tensor in list_tensors(module).items():
+        if torch.nn.parameter.is_lazy(tensor):
+            raise ValueError(f"`{name}` is lazy: call the module once beforehand")
+        names.setdefault(tensor, []).append(name)
+    specs = {}
+    for tensor, (name, *aliases) in names.items():
+        kind, role, value = "buffer", "", None
+        if not tensor.is_floating_point():
+            if tensor.requires_grad:
+                raise ValueError(f"`{name}` is complex: store it with `view_as_real`")
+            kind, value = "constant" if tensor.ndim else "buffer", _to_numpy(tensor)
+        elif isinstance(tensor, torch.nn.Parameter):
+            kind = "parameter" if tensor.requires_grad else "frozen"
+            path, _, last = name.rpartition(".")
+            role = _find_role(module.get_submodule(path)) if last == "weight" else ""
+        specs[name] = TensorSpec(tuple(tensor.shape), kind, role, tuple(aliases), value)
+    return specs
+
+
+def read_weights(module: Any) -> dict[str, NDArray[Any]]:
+    """Returns copies of a module's float tensors by name, in at least fp32."""
+    tensors, specs = list_tensors(module), describe_tensors(module)
+    return {k: _to_numpy(tensors[k]) for k, x in specs.items() if x.value is None}
+
+
+def _find_role(layer: Any) -> str:
+    """Returns the key in `ROLES` that describes the layout of a layer's weight."""
+    nn = torch.nn
+    if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
+        return "matrix"
+    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        return "table"
+    return "transposed" if type(layer).__name__ == "Conv1D" else ""  # GPT-2's linear
+
+
+def _to_numpy(tensor: Any) -> Any:
+    if tensor.dtype == torch.int64 and (tensor != tensor.int()).any():
+        raise ValueError("a tensor has integers beyond 32 bits: use smaller ones")
+    is_narrow = tensor.is_floating_point() and tensor.dtype.itemsize < 4
+    return (tensor.float() if is_narrow else tensor).numpy(force=True).copy()
+
+
+def trace(
+    module: Any,
+    function: Callable[..., Sequence[Any]],
+    inputs: Sequence[Input],
+    is_training: bool,
+) -> Graph:
+    """Traces `function(*tensors) -> tensors`, which may use `module` in any way.
+
+    Args:
+        module: The module that owns the tensors. It is left unchanged.
+        function: The code to trace.
+        inputs: The type and the full shape of each argument. The first size is the
+            batch's, which the graph leaves free if it can.
+        is_training: If true, each layer is traced in the mode that it is in. If false,
+            all layers are traced in evaluation mode.
+
+    Raises:
+        ValueError: If the code fails, or does something that a graph cannot record.
+    """
+    batch = next((x.shape[0] for x in inputs if x.shape), None) or 1
+    with _trace_quietly(module, is_training):
+        # PyTorch treats a size of 1 as a constant, so trace with at least 2.
+        program = _export(module, function, inputs, batch, max(batch, 2))
+        if batch == 1 and not _is_batch_free(program):
+            program = _export(module, function, inputs, batch, 1)
+        table = torch.export.default_decompositions()
+        table.update(torch._decomp.get_decompositions([torch.ops.aten.grid_sampler_2d]))
+        for op in list(table.keys()):
+            if find_row(_name_operator(op)):
+                del table[op]
+        is_free = _is_batch_free(program)
+        program = program.run_decompositions(table)
+    if is_free:
+        inputs = [
+            Input(x.dtype, (None, *x.shape[1:])) if x.shape[:1] == (batch,) else x
+            for x in inputs
+        ]
+    return _convert(program, module, inputs, None if is_free else batch)
+
+
+@contextlib.contextmanager
+def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
+    """Sets the mode, hides PyTorch's logs, and turns its errors into short ones."""
+    modes = {layer: layer.training for layer in module.modules()}
+    level = logging.root.manager.disable
+    logging.disable(logging.ERROR)  # A failure would print the graph so far, twice.
+    try:
+        if not is_training:
+            module.eval()
+        with (
+            warnings.catch_warnings(record=True) as caught,
+            contextlib.redirect_stderr(io.StringIO()),
+            torch.enable_grad(),
+        ):
+            warnings.simplefilter("ignore", FutureWarning)
+            warnings.simplefilter("ignore", DeprecationWarning)
+            # A recurrent layer caches its own weights in a list.
+            warnings.filterwarnings("ignore", ".*_flat_weights")
+            yield
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0]
+        reason = re.sub(r"\bs\d+\b", "N", reason)  # The tracer's name for a size.
+        verb = "fails when traced"
+        if "DataDependent" in type(error).__name__:
+            verb = "has no graph"
+            reason = "it branches on a tensor's value or reads it: use `torch.where`"
+        place = _find_place("".join(traceback.format_tb(error.__traceback__)))
+        raise ValueError(f"PyTorch code {verb} {place}: {reason}") from error
+    finally:
+        logging.disable(level)
+        for layer, mode in modes.items():
+            layer.training = mode
+    for each in caught:
+        warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
+
+
+def _export(
+    module: Any, function: Any, inputs: Sequence[Input], batch: int, size: int
+) -> Any:
+    """Exports `function`, with `size` in place of each leading dim of size `batch`."""
+    originals = list_tensors(module)
+
+    class Call(torch.nn.Module):  # type: ignore[misc]
+        def forward(self, tensors: list[Any]) -> Any:
+            with guard_forward(module, originals):
+                return tuple(function(*tensors))
+
+    call = Call()
+    call.model = module
+    like = next(
+        (x for x in module.parameters() if x.is_floating_point()), torch.ones(1)
+    )
+    dtypes = {"float": like.dtype, "int": torch.int64, "complex": torch.complex64}
+    examples, dims = [], []
+    for name, shape in inputs:
+        has_batch = shape[:1] == (batch,)
+        dtype = dtypes.get(name) or getattr(torch, name)
+        sizes = (size, *shape[1:]) if has_batch else shape
+        examples.append(torch.zeros(sizes, dtype=dtype, device=like.device))
+        dims.append({0: torch.export.Dim.AUTO} if has_batch and size > 1 else None)
+    program = torch.export.export(call, (examples,), dynamic_shapes=(dims,))
+    names = zip(program.graph_signature.user_inputs, dims, strict=True)
+    values = {node.name: node.meta.get("val") for node in program.graph.nodes}
+    program.batch_sizes = [values[name].shape[0] for name, dim in names if dim]
+    return program
+
+
+def _is_batch_free(program: Any) -> bool:
+    """Returns whether an exported program holds for all of `_BATCH_SIZES`."""
+    sizes = program.batch_sizes
+    if not sizes or not all(map(_is_symbolic, sizes)):
+        return False
+    # A branch on the size leaves no trace in the graph, only a condition that PyTorch
+    # calls a guard.
+    guards = {guard.expr for guard in sizes[0].node.shape_env.guards}
+    return all(
+        guard.xreplace(dict.fromkeys(guard.free_symbols, size))
+        for guard in guards
+        for size in _BATCH_SIZES
+    )
+
+
+def _is_symbolic(size: Any) -> bool:
+    return isinstance(size, torch.SymInt) and bool(size.node.expr.free_symbols)
+
+
+def _convert(
+    program: Any, module: Any, inputs: Sequence[Input], fixed_batch: int | None
+) -> Graph:
+    """Copies an exported program into a `Graph`.
+
+    `fixed_batch` is the batch size if the graph holds only for that, and otherwise
+    None.
+    """
+    specs, signature = describe_tensors(module), program.graph_signature
+    names = {f"model.{x}": k for k, spec in specs.items() for x in (k, *spec.aliases)}
+    refs = {name: Ref("input", i) for i, name in enumerate(signature.user_inputs)}
+    targets = {spec.arg.name: spec.target for spec in signature.input_specs}
+    constants: list[NDArray[Any]] = []
+    nodes: list[Node] = []
+    program.graph.eliminate_dead_code(lambda x: x.op == "output")  # Assertions go too.
+    for node in program.graph.nodes:
+        if node.op == "call_function":
+            refs[node.name] = Ref("node", len(nodes))
+            nodes.append(_convert_node(node, refs, fixed_batch))
+        elif (target := targets.get(node.name)) in names:
+            refs[node.name] = Ref("tensor", names[target])
+        elif target is not None:
+            refs[node.name] = Ref("constant", len(constants))
+            constants.append(_read_constant(program.constants[target], module))
+    updates = {}
+    for spec in signature.output_specs:
+        if spec.kind.name in ("BUFFER_MUTATION", "PARAMETER_MUTATION"):
+            if spec.target not in names or specs[names[spec.target]].kind != "buffer":
+                raise ValueError(
+                    f"a call changes `{spec.target.removeprefix('model.')}`: only a "
+                    "persistent buffer of floats, or of one integer, may change"
+                )
+            updates[names[spec.target]] = refs[spec.arg.name]
+    outputs = [refs[name] for name in signature.user_outputs]
+    return Graph(inputs, constants, nodes, outputs, updates)
+
+
+def _read_constant(constant: Any, module: Any) -> Any:
+    """Returns a constant's value, unless it is a view of a trained parameter.
+
+    Such a view would keep its first values while the parameter is trained.
+    """
+    for name, x in module.named_parameters():
+        if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
+            raise ValueError(f"a view of `{name}` is kept: take it in each call")
+    return _to_numpy(constant)
+
+
+def _name_operator(target: Any) -> str:
+    """Returns an operator's name in the table. Arithmetic on sizes is `size_*`."""
+    if isinstance(target, torch._ops.OperatorBase):
+        return str(target).removeprefix("aten.")
+    return "getitem" if target.__name__ == "getitem" else f"size_{target.__name__}"
+
+
+def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> Node:
+    """Converts one call, with all of its arguments named and its defaults filled in."""
+
+    def convert(value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return [convert(x) for x in value]
+        if isinstance(value, torch.dtype):
+            name = str(value).removeprefix("torch.").replace("int64", "int")
+            name = "complex" if value.is_complex else name
+            return "float" if value.is_floating_point else name
+        return refs.get(value.name) if isinstance(value, torch.fx.Node) else value
+
+    op = _name_operator(node.target)
+    args = dict(zip(("x", "other"), node.args, strict=False))
+    if isinstance(node.target, torch._ops.OpOverload):
+        args = {}
+        for i, formal in enumerate(node.target._schema.arguments):
+            name = "x" if formal.name in ("self", "input") else formal.name
+            default = formal.default_value
+            # The signature gives the default `torch.long` as a number, not as a type.
+            if name == "dtype" and default is not None:
+                default = torch.int64
+            x = node.args[i] if i < len(node.args) else node.kwargs.get(name, default)
+            if name not in _DROPPED and (name != "generator" or x is not None):
+                args[name + "_" * keyword.iskeyword(name)] = x
+    # A device's part of the batch may have size 1, and its dim must not be squeezed.
+    if op == "squeeze.dims":
+        sizes = args["x"].meta["val"].shape
+        args["dim"] = [
+            d for d in args["dim"] if not sizes or not _is_symbolic(sizes[d])
+        ]
+    place = _find_place(node.meta.get("stack_trace") or "")
+    # The JAX version of this operator assumes a contiguous tensor without an offset.
+    if op.startswith("as_strided"):
+        base = args["x"].meta["val"]
+        if not base.is_contiguous() or base.storage_offset():
+            raise ValueError(f"`{op}` needs a contiguous copy, not a view, {place}")
+    if node.meta.get("unbacked_bindings"):
+        raise ValueError(
+            f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
+            "tensors instead of `item()`, and mask with `torch.where`"
+        )
+    if problem := find_call_problem(op, args):
+        raise ValueError(f"{problem}, {place}: compute it with other operators")
+    values = {name: convert(x) for name, x in args.items()}
+    return Node(op, values, _find_batch_dim(node, fixed_batch), place)
+
+
+def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:
+    """Returns the dim of a node's first result that grows with the batch, if any.
+
+    With a fixed batch size, this is a guess: the first dim that the size divides.
+    """
+    value = node.meta.get("val")
+    first = value[0] if isinstance(value, list | tuple) and value else value
+    sizes = list(enumerate(getattr(first, "shape", ())))
+    if fixed_batch is None:
+        return next((dim for dim, size in sizes if _is_symbolic(size)), None)
+    if "instance_norm" in str(node.meta.get("torch_fn")):
+        return 1
+    dims = (d for d, size in sizes if _is_symbolic(size) or size % fixed_batch == 0)
+    return next(dims, None)
+
+
+def _find_place(stack: str) -> str:
+    """Returns the innermost line of a traceback that is neither PyTorch's nor ours."""
+    frames = re.findall(r'File "([^"]+)", line (\d+).*\n(?!\s*File ) *(.*)', stack)
+    standard = f"{Path(contextlib.__file__).parent}/"
+    for path, line, code in reversed(frames):
+        is_standard = path.startswith(standard) and "-packages/" not in path
+        if not is_standard and not path.startswith((*_LIBRARIES, "<")):
+            return f"at {path}:{line} (`{code}`)"
+    return "in one of PyTorch's own layers"

@@ -1,0 +1,191 @@
+"""Loads a model with `transformers` or timm, for `diamondc import` to trace.
+
+Each library's models take their own arguments and need their own preprocessing. This
+module wraps a model as one function from `x`, the input array of Diamond's batches, to
+logits. For text, `x` holds token IDs, with -1 for padding. For images, `x` holds values
+from 0 to 1 with the channels last, and the function normalizes them.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from PIL import Image
+
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
+
+NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
+LOCAL = {"local_files_only": True, "trust_remote_code": False}
+LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
+# A feed says how to give a model its input. It holds the model's entry in
+# `preprocessing.json`, the function from `x` to logits, an `x` of three random
+# examples, and an example of a scheme's `data` block.
+Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
+
+
+def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
+    """Returns a folder's model, a description of it, and its `Feed`.
+
+    The description names the library, the task, and the tensors that were initialized
+    at random, such as a new head. The library's config files are saved in `to`.
+    """
+    config = json.loads((folder / CONFIG).read_bytes())
+    if config.get("quantization_config"):
+        raise ValueError("it is quantized: use the original weights")
+    library = "timm" if "architecture" in config else "transformers"
+    load = _load_timm if library == "timm" else _load_transformers
+    model, task, new, feed = load(folder, to, log, sizes)
+    if sizes.get(option := "size" if "text" in feed[0] else "length"):
+        raise ValueError(f"it takes {min(feed[0])}s: omit `--{option}`")
+    return model, {"library": library, "task": task, "new": sorted(new)}, feed
+
+
+def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    import timm
+
+    name, size = f"local-dir:{folder}", sizes.get("size")
+    model = timm.create_model(name, pretrained=True)
+    # A fixed size resamples the position embeddings once, and not in every call.
+    if getattr(model, "dynamic_img_size", False):
+        sides = size or tuple(model.pretrained_cfg["input_size"][1:])
+        model = timm.create_model(name, True, img_size=sides, dynamic_img_size=False)
+    elif size and model.pretrained_cfg.get("fixed_input_size"):
+        model = timm.create_model(name, pretrained=True, img_size=size)
+    loaded = set(model.state_dict(keep_vars=True).values())
+    if sizes.get("classes"):
+        model.reset_classifier(sizes["classes"])
+    elif not model.num_classes:
+        raise ValueError(NO_HEAD)
+    new = [name for name, x in model.named_parameters() if x not in loaded]
+    save_config = timm.models._hub.save_config_for_hf
+    save_config(model, to / CONFIG, data_config={"img_size": size})
+    data = json.loads((to / CONFIG).read_bytes())["pretrained_cfg"]
+    if data["crop_mode"] == "border":
+        raise ValueError(f'`crop_mode` is "border"{NOT_BUILT}: set it to "center"')
+    image = {key: data[key] for key in ("mean", "std", "interpolation")}
+    image["channels"], *image["size"] = data["input_size"]
+    height, width = (int(side / data["crop_pct"]) for side in image["size"])
+    keeps_ratio = data["crop_mode"] == "center" and height == width
+    image["resize"] = height if keeps_ratio else [height, width]
+    return model, "classification", new, _feed_images(model, image)
+
+
+def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    import transformers as hf
+
+    hf.logging.set_verbosity_error()
+    config = hf.AutoConfig.from_pretrained(folder, **LOCAL)
+    kind, classes = type(config), sizes.get("classes")
+    has_head = re.search("(Sequence|Image)Classification", str(config.architectures))
+    has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
+    is_encoder = kind in hf.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
+    is_decoder = kind in hf.MODEL_FOR_CAUSAL_LM_MAPPING and not is_encoder
+    task, auto = "classification", hf.AutoModelForSequenceClassification
+    if has_images:
+        auto = hf.AutoModelForImageClassification
+    elif is_decoder and not (has_head or classes):
+        task, auto = "language", hf.AutoModelForCausalLM
+    elif kind not in hf.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
+        advice = "pass the module to `diamond.run`"
+        raise ValueError(f"`{config.model_type}` has another task{NOT_BUILT}: {advice}")
+    if classes:
+        config.num_labels, config.problem_type = classes, None
+    elif task != "language" and not has_head:
+        raise ValueError(NO_HEAD)
+    model, info = auto.from_pretrained(folder, config=config, dtype="float", **LOADING)
+    new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
+    body = tuple(f"{k}." for k, x in model.named_children() if hasattr(x, "base_model"))
+    if lost := sorted(name for name in new if name.startswith(body) or not classes):
+        log(f"warning: the folder has no weights that fit {format_names(lost)}")
+    for name, layer in model.named_modules():
+        if getattr(layer, "out_features", 0) == classes and not name.startswith(body):
+            layer.reset_parameters()  # An old head of this size had other classes.
+            new |= dict(layer.named_parameters(name)).keys()
+    if has_images:
+        processor = hf.AutoImageProcessor.from_pretrained(folder, **LOCAL)
+        feed = _feed_processor(model, processor, sizes.get("size"))
+    else:
+        processor = hf.AutoTokenizer.from_pretrained(folder, **LOCAL)
+        feed = _feed_tokens(model, processor, sizes.get("length"), task)
+    model.config.architectures = [type(model).__name__]
+    model.config.save_pretrained(to)
+    processor.save_pretrained(to)
+    if (folder / GENERATION_CONFIG).exists():
+        (folder / GENERATION_CONFIG).rename(to / GENERATION_CONFIG)
+    model.config.get_text_config().use_cache = False
+    return model, task, new, feed
+
+
+def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> Feed:
+    config = model.config.get_text_config()
+    # If the tokenizer's files are missing, `transformers` makes up a tokenizer that has
+    # only special tokens.
+    if not tokenizer.is_fast or len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
+        raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
+    if any(tokenizer("a").get("token_type_ids", ())):
+        raise ValueError(f"its tokens have several types{NOT_BUILT}")
+    positions = getattr(config, "max_position_embeddings", None) or np.inf
+    most = min(tokenizer.model_max_length, positions)
+    if (length := length or min(128, most)) > most:
+        raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
+    data = 'data text { files = "texts/*.txt"; batch = 8 }'
+    if task != "language":  # A decoder classifies at the last token that is no padding.
+        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+        tokenizer.padding_side = "right"  # An export must pad as the training does.
+        config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
+        data = 'data table { files = "a.csv"; text = text; target = label; batch = 8 }'
+    padding = tokenizer.pad_token_id or 0
+
+    def call(x: Any) -> Any:
+        ids, mask = x.where(x >= 0, padding), (x >= 0).long()
+        return model(input_ids=ids, attention_mask=mask).logits
+
+    x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
+    x[1, length // 2 + 1 :] = -1
+    # Padding on the right leaves each token at the position that it has without any.
+    return {"text": {"length": length}}, call, x, data
+
+
+def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
+    """Returns the feed of an image model, with the settings of its image processor."""
+    channels = getattr(model.config, "num_channels", 3)
+
+    def process(colour: str) -> Any:
+        image = Image.new("L" if channels == 1 else "RGB", (64, 64), colour)
+        return np.asarray(processor(image)["pixel_values"][0], float)
+
+    old = process("black").shape[-1]
+    for key in ("size", "crop_size"):
+        if size and (sides := dict(getattr(processor, key, None) or {})):
+            setattr(processor, key, {k: n * size // old for k, n in sides.items()})
+    # Processors describe their normalization in many ways. Processing a black and a
+    # white image reveals the mean and the standard deviation in all cases.
+    black, sides = process("black"), dict(processor.size)
+    std = 1 / (process("white") - black)[:, 0, 0]
+    resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]
+    if share := getattr(processor, "crop_pct", None):  # ConvNeXt's rule
+        resize = int(resize / share) if resize < 384 else [resize, resize]
+    elif model.config.model_type == "levit" and isinstance(resize, int):
+        resize = resize * 256 // 224
+    image = {"size": black.shape[1:], "channels": channels, "resize": resize}
+    image["mean"], image["std"] = np.round([-black[:, 0, 0] * std, std], 7).tolist()
+    image["interpolation"] = Image.Resampling(processor.resample).name.lower()
+    is_bgr = getattr(processor, "do_flip_channel_order", False)
+    return _feed_images(lambda x: model(x.flip(1) if is_bgr else x).logits, image)
+
+
+def _feed_images(model: Callable[[Any], Any], image: dict[str, Any]) -> Feed:
+    def call(x: Any) -> Any:
+        x = (x - torch.tensor(image["mean"])) / torch.tensor(image["std"])
+        return model(x.permute(0, 3, 1, 2).contiguous())
+
+    x = np.random.default_rng(0).random((3, *image["size"], image["channels"]), "f4")
+    return {"image": image}, call, x, 'data images { files = "images"; batch = 8 }'

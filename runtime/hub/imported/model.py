@@ -1,0 +1,59 @@
+"""Represents a model that `diamondc import` has converted from PyTorch.
+
+Like a user's Flax model, it is called with `rngs` to build a module, so the code that
+builds a training task treats both alike.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from flax import nnx
+
+from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
+from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.hub.graphs.graph import GraphModel
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.imported.folder import Listing, ModelFolder, digest_model
+from diamond.runtime.tasks.user_code.user_parts import StoredModel
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ImportedModel(StoredModel):
+    """A factory of modules with zero weights, which `start_model` then loads.
+
+    Attributes:
+        folder: The converted model's folder, as the user named it.
+        listing: The size and the digest of each file in the folder.
+        files: The contents of all files but the weights.
+        graph_model: The model's graphs of operators, and the shapes of its tensors.
+        about: What the folder says of the model's task, inputs and outputs.
+    """
+
+    folder: str
+    listing: Listing
+    files: Mapping[str, bytes]  # all but the weights
+    graph_model: GraphModel
+    about: ModelFolder
+
+    def __call__(self, rngs: nnx.Rngs) -> GraphModule:
+        """Builds the module."""
+        return GraphModule(self.graph_model, rngs)
+
+    def describe(self) -> str:
+        """Returns the digest of the model's files."""
+        return f"imported {digest_model(self.listing)}"
+
+    def check_outputs(self, data: Dataset, loss: Loss) -> None:
+        """Raises `ValueError` unless the model has the outputs that the data needs."""
+        needed, own = data.num_classes, self.about.classes
+        if has_numeric_targets(loss):
+            needed = math.prod(data.example_shapes()["y"].shape[1:])
+        advice = f"run `diamondc import` again with `--classes {needed}`"
+        if self.about.task == "language":  # Vocabularies are often padded.
+            needed, advice = max(needed or 0, own), "use the model's own tokenizer"
+        if needed not in (None, own):
+            raise ValueError(
+                f"`{self.folder}` has {own:,} outputs, but the data needs {needed:,}: "
+                + advice
+            )

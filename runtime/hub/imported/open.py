@@ -1,0 +1,115 @@
+"""Opens a model that `diamondc import` has converted, and loads its weights.
+
+A scheme, the user's declaration of a run, names the converted folder with `model
+imported`. The folder holds the model's graph of operators, its weights, and its
+preprocessing. A run keeps a copy of the folder without the weights, and `read_graph`
+can read the graph from that copy too.
+"""
+
+import functools
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import jax.numpy as jnp
+
+from diamond.compiler.step.task import Task
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.hub.hugging_face import SINGLE_FILE
+from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE, get_folder
+from diamond.dsl.vocabulary.queries.groups import find_group
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
+from diamond.runtime.hub.graphs.graph import GraphModel
+from diamond.runtime.hub.graphs.graph_file import parse_model
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.imported.folder import list_model_files, read_file, read_folder
+from diamond.runtime.hub.imported.model import ImportedModel
+from diamond.runtime.hub.pretrained.start import start_from_weights
+from diamond.runtime.weights.safetensors import read_tensors
+
+# JAX caches traces by the identity of a graph. Returning the same object lets the many
+# runs of `diamondc sweep` or `diamondc plan` share them.
+_parse_graph = functools.lru_cache(maxsize=2)(parse_model)
+
+
+def start_model(
+    task: Task, model: object, scheme: Scheme, options: ReadOptions
+) -> Task:
+    """Returns a task that starts from pretrained weights, for any kind of model.
+
+    An imported model starts from its folder's weights unless `train.pretrained` names
+    others. Parameters that start anew then take their values from the folder, since a
+    graph has no initializers.
+    """
+    if not isinstance(model, ImportedModel | GraphModule):
+        return start_from_weights(task, scheme, options)
+    specs, initial = model.graph_model.tensors, None
+    # A PyTorch `state_dict` also holds integer tensors, and repeats shared tensors
+    # under each name. Neither kind is a parameter to load.
+    spare = {name for name, spec in specs.items() if spec.value is not None}
+    spare.update(*(spec.aliases for spec in specs.values()))
+    if isinstance(model, ImportedModel):
+        own = Path(model.folder, SINGLE_FILE)
+        initial = read_tensors(options.root / own)
+        if scheme.train.pretrained is None:
+            scheme = replace(scheme, train=Train(pretrained=str(own)))
+    return start_from_weights(task, scheme, options, spare, initial)
+
+
+def read_graph(folder: Path) -> GraphModel:
+    """Reads a folder's graph, or raises `DataError`."""
+    data = read_file(folder, GRAPH_FILE)
+    with as_data_error(f"{folder / GRAPH_FILE} cannot be read", (ValueError,)):
+        return _parse_graph(data)
+
+
+def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
+    """Reads and checks the folder of a scheme's model, if that is imported.
+
+    Raises:
+        DataError: If a file is missing, unsafe or corrupt.
+        InvalidSchemeError: If `train` has groups that the model cannot start with.
+    """
+    if (folder := get_folder(scheme.model)) is None:
+        return None
+    listing, path = list_model_files(root, folder), root / folder
+    about, graph = read_folder(path), read_graph(path)
+    files = about.read_files(name for name in listing if name != SINGLE_FILE)
+    weights = read_tensors(path / SINGLE_FILE)
+    # Compare the graph's shapes with the stored weights before any module is built, so
+    # that a small file cannot make Diamond allocate huge tensors.
+    wanted = {(k, x.shape, True) for k, x in graph.tensors.items() if x.value is None}
+    found = {
+        (k, x.shape, jnp.issubdtype(x.dtype, jnp.floating)) for k, x in weights.items()
+    }
+    if wrong := sorted({ascii(name)[1:-1] for name, *_ in wanted ^ found}):
+        raise DataError(
+            f"the weights in `{folder}` do not match its graph in {format_names(wrong)}"
+            ": run `diamondc import` again"
+        )
+    model = ImportedModel(folder, listing, files, graph, about)
+    _check_groups(model, scheme.train)
+    return model
+
+
+def _check_groups(model: ImportedModel, train: Train) -> None:
+    """Refuses `train.groups` that reinitialize old weights or freeze a new head."""
+    names = model.graph_model.tensors
+    groups = {name: find_group(train, name.replace(".", "/")) for name in names}
+    new = [name for name in model.about.new if name in groups]
+    if trained := [name for name, x in groups.items() if x.anew and name not in new]:
+        raise InvalidSchemeError(
+            f"`anew` for {format_names(trained)}{NOT_BUILT}, since a graph has no "
+            "initializers: get a new head with `diamondc import --classes N`"
+        )
+    random = [name for name in new if groups[name].anew or not train.pretrained]
+    if frozen := [name.replace(".", "/") for name in random if groups[name].frozen]:
+        raise InvalidSchemeError(
+            f"the new head of `{model.folder}` would stay frozen at random values: "
+            f"train it with `groups = [group(paths = {json.dumps(frozen)})]` in "
+            "`train`, before any other group"
+        )

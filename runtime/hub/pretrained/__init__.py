@@ -1,0 +1,7 @@
+"""Starts a model from pretrained weights, and writes weights back for Hugging Face.
+
+Start with `start.py`, which loads each device's shard of a file into any model. For the
+built-in `transformer`, `hugging_face.py` first converts the tensors, by the names and
+layouts in `hugging_face_params.py`. `pretrained_files.py` keeps the model's tokenizer
+and configuration with the run, so that an export can include them.
+"""

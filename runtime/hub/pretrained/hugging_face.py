@@ -1,0 +1,300 @@
+"""Converts between Hugging Face checkpoints and the built-in `transformer`.
+
+This module reads and writes the files: pretrained weights, an exported model, and LoRA
+adapters. `hugging_face_params` says which tensors correspond to each parameter.
+"""
+
+import json
+import re
+import zlib
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.hub.hugging_face import (
+    CONFIG,
+    SINGLE_FILE,
+    build_config,
+    find_differences,
+    parse_settings,
+    read_config,
+    restate_format_1,
+    shorten_context,
+)
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data.old_formats import CURRENT, Rules
+from diamond.runtime.hub.pretrained.hugging_face_params import ParamMapping, map_params
+from diamond.runtime.storage.files import open_atomic
+from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.weights.lazy import LazyTensor
+from diamond.runtime.weights.safetensors import Tensors, write_tensors
+
+# Redundant tensors in some checkpoints: causal masks and rotary frequencies.
+IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
+HEAD = "lm_head.weight"
+COMPARED_ROWS = 1024  # at a time, which bounds the memory for a large vocabulary
+ADAPTER_FILE, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
+# `transformers` requires the key `format`. The key `writer` distinguishes Diamond's own
+# exports from other weights.
+METADATA = {"format": "pt", "writer": "diamondc export"}
+CODE_KEYS = ("auto_map", "custom_pipelines", "transformers_weights")
+FILES_KEY = "files"  # in the metadata: the checksums of the export's other files
+
+
+def from_hugging_face(
+    model: Transformer, directory: Path, tensors: Tensors, rules: Rules = CURRENT
+) -> dict[str, LazyTensor]:
+    """Converts Hugging Face tensors to Diamond's names and layouts, without copying.
+
+    Args:
+        model: Architecture of the model to initialize.
+        directory: Checkpoint directory, whose `config.json` must agree with `model`.
+        tensors: Tensors of the checkpoint, by Hugging Face name.
+        rules: Those of the format in which the run began.
+
+    Raises:
+        ValueError: If the architectures differ, a tensor is missing, unexpected or of
+            the wrong shape or type, or `transformers` would read another model.
+    """
+    config = read_config(directory)
+    if rules.misreads_configs:
+        config = restate_format_1(config)
+    hint = ": build the model with `diamond.read_transformer`"
+    _check_settings(model, config, str(directory / CONFIG), hint)
+    model = replace(model, vocabulary=parse_settings(config)["vocabulary"])
+    mappings = tuple(map_params(model))
+    [embed] = mappings[0].hf_names
+    tensors = _add_prefix(tensors, embed.partition(".")[0])
+    head = tensors.pop(HEAD, None) if model.tied else None
+    if head is not None:  # A tied matrix may be stored under either name, or both.
+        tensors.setdefault(embed, head)
+    expected = {name for mapping in mappings for name in mapping.hf_names}
+    if missing := expected.difference(tensors):
+        raise ValueError(f"the checkpoint has no tensor `{min(missing)}`")
+    for name in sorted(tensors):
+        if name not in expected and not IGNORED_TENSORS.fullmatch(name):
+            raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
+    # A run whose directory has format 1 began before these checks existed. It resumes
+    # from its own checkpoint, so they must not stop it.
+    if not rules.misreads_configs:
+        for mapping in mappings:
+            _check_tensors(mapping, tensors)
+        if head is not None and not _are_equal(head, tensors[embed]):
+            raise ValueError(
+                f"`{HEAD}` differs from `{embed}`, although `tie_word_embeddings` is "
+                f"true: set it to false in `{CONFIG}`, as `transformers` then does"
+            )
+        if (directory / ADAPTER_CONFIG).exists():
+            raise ValueError(
+                f"`transformers` would add the adapter of `{ADAPTER_CONFIG}` to these "
+                "weights: merge it into them, or move it out of the directory"
+            )
+    return {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
+
+
+def _add_prefix(tensors: Tensors, prefix: str) -> Tensors:
+    """Restores the prefix of tensor names, which a model saved without a head omits."""
+    renamed: Tensors = {}
+    for name, array in tensors.items():
+        is_inner = re.match(r"(embed_tokens|layers|norm|wte|wpe|h|ln_f)\.", name)
+        full_name = f"{prefix}.{name}" if is_inner else name
+        if full_name in renamed:
+            raise ValueError(f"the checkpoint has `{full_name}` under two names")
+        renamed[full_name] = array
+    return renamed
+
+
+def _check_tensors(mapping: ParamMapping, tensors: Tensors) -> None:
+    for name in mapping.hf_names:
+        array = tensors[name]
+        if array.shape != mapping.hf_shape:
+            raise ValueError(
+                f"`{name}` has shape {list(array.shape)}, but `{CONFIG}` gives it "
+                f"{list(mapping.hf_shape)}"
+            )
+        if not jnp.issubdtype(array.dtype, np.floating):
+            raise ValueError(
+                f"`{name}` has type {array.dtype}: use weights that are not quantized"
+            )
+
+
+def _are_equal(first: NDArray[Any], second: NDArray[Any]) -> bool:
+    if first is second:
+        return True
+    rows = (slice(i, i + COMPARED_ROWS) for i in range(0, len(second), COMPARED_ROWS))
+    return first.shape == second.shape and all(
+        np.array_equal(first[part].astype(float), second[part].astype(float))
+        for part in rows
+    )
+
+
+def _check_settings(
+    model: Transformer, config: dict[str, Any], source: str, hint: str = ""
+) -> None:
+    """Raises `ValueError` if `model` and the config in `source` differ."""
+    settings = shorten_context(parse_settings(config, source), model.context)
+    settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
+    stored = replace(model, **{"max_positions": None} | settings)
+    names = [*settings, "max_positions"]
+    if differences := list(find_differences(model, stored, names)):
+        name, actual, expected = differences[0]
+        raise ValueError(
+            f"`{name}` of the model is {actual}, but {expected} in {source}{hint}"
+        )
+
+
+def write_hugging_face(
+    model: Transformer,
+    tensors: Tensors,
+    directory: Path,
+    base_json: bytes | None = None,
+    files: Mapping[str, bytes] | None = None,
+) -> None:
+    """Writes `model.safetensors` and `config.json` for `transformers` to load.
+
+    Args:
+        model: Architecture of the model.
+        tensors: Parameters by Diamond name.
+        directory: Output directory, created if necessary.
+        base_json: For a fine-tuned model, the base model's `config.json`, whose other
+            settings are preserved.
+        files: Further files to write, such as the tokenizer's, by name.
+
+    Raises:
+        ValueError: If `transformers` has no matching architecture, or `base_json`
+            describes a different model.
+    """
+    model = replace(model, vocabulary=len(tensors["embed"]))
+    config = build_config(model)
+    if base_json is None:
+        # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
+        config |= {"bos_token_id": None, "eos_token_id": None}
+    else:
+        config = _update_config(model, parse_json_without_code(base_json))
+    hf_tensors: Tensors = {}
+    for mapping in map_params(model):
+        hf_tensors |= mapping.to_hf(tensors[mapping.name])
+    # Older versions of `transformers` recognize only the key `torch_dtype`.
+    dtype_keys = config.keys() & {"dtype", "torch_dtype"}
+    for key in dtype_keys or ["dtype"]:
+        config[key] = str(tensors["embed"].dtype)
+    files = {CONFIG: format_json(config), **(files or {})}
+    write_files(directory, SINGLE_FILE, hf_tensors, files)
+
+
+def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]:
+    """Returns the base model's config, updated to describe the trained `model`."""
+    source = "the original `config.json`"
+    try:
+        _check_settings(model, config, source)
+    except ValueError:
+        config = restate_format_1(config)
+        _check_settings(model, config, source)
+    # The base model may lack a head.
+    kind = config["model_type"]
+    name = "GPT2LMHeadModel" if kind == "gpt2" else f"{kind.capitalize()}ForCausalLM"
+    config = config | {"architectures": [name], "vocab_size": model.vocabulary}
+    max_positions = config.get("max_position_embeddings")
+    if isinstance(max_positions, int) and max_positions < model.context:
+        config["max_position_embeddings"] = model.context
+        # The rotary scaling `llama3` may have read its original context length from the
+        # key that has just changed. If so, state the old value explicitly.
+        if parse_settings(config).get("rope_scaling") != model.rope_scaling:
+            key = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
+            original = {"original_max_position_embeddings": max_positions}
+            config[key] = config[key] | original
+    return config
+
+
+def write_files(
+    directory: Path, weights: str, tensors: Tensors, files: Mapping[str, bytes]
+) -> None:
+    """Writes the weights and other files, replacing links instead of following them."""
+    checksums = {name: zlib.crc32(contents) for name, contents in files.items()}
+    directory.mkdir(parents=True, exist_ok=True)
+    # The weights come first, because they mark the directory as an export.
+    metadata = METADATA | {FILES_KEY: json.dumps(checksums)}
+    write_tensors(directory / weights, tensors, metadata)
+    for name, contents in files.items():
+        path = directory / name
+        if path.parent != directory and path.parent.is_symlink():
+            path.parent.unlink()
+        path.parent.mkdir(exist_ok=True)
+        with open_atomic(path) as file:
+            file.write(contents)
+
+
+def format_json(settings: Mapping[str, Any]) -> bytes:
+    """Returns the contents of a JSON config file."""
+    return (json.dumps(settings, indent=2) + "\n").encode()
+
+
+def parse_json_without_code(data: bytes) -> dict[str, Any]:
+    """Parses a JSON config, dropping settings that could load remote code.
+
+    Example:
+        >>> parse_json_without_code(
+        ...     b'{"eos_token": "<eos>", "auto_map": {"x": "a/b--c.D"}}'
+        ... )
+        {'eos_token': '<eos>'}
+    """
+    settings = parse_json(data)
+    if not isinstance(settings, dict):
+        raise ValueError("expected a JSON object")
+    # Keys such as `attn_implementation` can name a remote repository of kernels.
+    return {
+        name: parse_json_without_code(format_json(value))
+        if name.endswith(("config", "coder")) and isinstance(value, dict)
+        else value
+        for name, value in settings.items()
+        if name not in CODE_KEYS and "implementation" not in name
+    }
+
+
+def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) -> None:
+    """Writes a transformer's LoRA adapters in the format of the `peft` library.
+
+    Args:
+        scheme: Training configuration, with `train.adapt` set.
+        tensors: All parameters by Diamond name, including the adapters.
+        directory: Output directory, created if necessary.
+        base: The absolute path of the base model, if the run has recorded it.
+    """
+    model, adapter = scheme.model, scheme.train.adapt
+    assert isinstance(model, Transformer) and adapter is not None
+    model = replace(model, vocabulary=len(tensors["embed"]))
+    build_config(model)  # raises if `transformers` has no such architecture
+    hf_tensors: Tensors = {}
+    modules = set()
+    for mapping in map_params(model):
+        path = mapping.name.removesuffix(".kernel")
+        if f"{path}.{ADAPTER_KEY}.a" not in tensors or mapping.fan_in is None:
+            continue
+        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(mapping.fan_in, -1)
+        b = tensors[f"{path}.{ADAPTER_KEY}.b"]
+        # Fused projections, such as q, k and v, share A and each take a slice of B.
+        for name, b_slice in zip(mapping.hf_names, mapping.unstack(b), strict=True):
+            module = name.removesuffix(".weight")
+            modules.add(module if adapter.targets else module.split(".")[-1])
+            prefix = f"base_model.model.{module}"
+            hf_tensors[f"{prefix}.lora_A.weight"] = a.T
+            hf_tensors[f"{prefix}.lora_B.weight"] = b_slice.reshape(len(b), -1).T
+    config = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base or scheme.train.pretrained,
+        "r": adapter.rank,
+        "lora_alpha": adapter.alpha,
+        "target_modules": sorted(modules),
+        "fan_in_fan_out": model.positions == "learned",
+        "inference_mode": True,
+    }
+    files = {ADAPTER_CONFIG: format_json(config)}
+    write_files(directory, ADAPTER_FILE, hf_tensors, files)

@@ -1,0 +1,335 @@
+"""Initializes a model from pretrained weights instead of random values.
+
+A `Task` holds a model, its loss and its optimizer as pure functions. This module
+replaces two of them. The new `init` returns zeros as placeholders for the pretrained
+parameters. The new `load_weights`, which runs outside `jit`, replaces the placeholders
+with the stored values. Every device reads only its shard from the memory-mapped file,
+so no device needs to hold the full model. A compiled program does not even allocate the
+zeros, and passes only their shapes and shardings.
+"""
+
+import contextlib
+import json
+import math
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
+from numpy.typing import NDArray
+
+from diamond.compiler.step.task import Params, Task
+from diamond.dsl.check.pretrained_files import find_missing_weights
+from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.hub.hugging_face import (
+    CONFIG,
+    parse_settings,
+    read_config,
+    restate_format_1,
+)
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.groups import find_group
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    as_data_error,
+    truncate_lines,
+)
+from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
+from diamond.runtime.models.adapters import is_adapter_param
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.weights.lazy import LazyStack, LazyTensor, release_pages
+from diamond.runtime.weights.safetensors import read_tensors
+
+TOKENIZER = "tokenizer.json"
+_ALIGNMENT = 64  # XLA copies a host array whose address is no multiple of this.
+
+_LeafPath = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Slot:
+    """The destination of one stored tensor in the parameter tree.
+
+    Attributes:
+        path: Keys that lead to the leaf.
+        shape: Expected shape of the tensor.
+        block_index: Position in the leading dim, if the leaf stacks pipeline blocks.
+    """
+
+    path: _LeafPath
+    shape: tuple[int, ...]
+    block_index: int | None = None
+
+    def __getitem__(self, block_index: int) -> "_Slot":
+        """Selects one block of a stacked leaf, as indexing the array would."""
+        return _Slot(self.path, self.shape[1:], block_index)
+
+
+def start_from_weights(
+    task: Task,
+    scheme: Scheme,
+    options: ReadOptions,
+    spare: Container[str] = (),
+    initial: Mapping[str, LazyTensor] | None = None,
+) -> Task:
+    """Makes a task start from `scheme.train.pretrained`, if that is set.
+
+    The weights are either a Hugging Face directory for the built-in transformer, or
+    safetensors that are named by their dotted path in the model.
+
+    Args:
+        task: Task with random initialization.
+        scheme: Training configuration that the task was built from.
+        options: Where the weights are read. Their `log` is told which layers are not
+            loaded.
+        spare: Names of stored tensors to ignore.
+        initial: Initial values for the parameters that are not loaded, for a model that
+            has no initializers.
+
+    Raises:
+        DataError: If the files are unreadable.
+        InvalidSchemeError: If the weights do not match the model.
+    """
+    name = scheme.train.pretrained
+    if name is None:
+        return task
+    if reason := find_path_problem(name):
+        raise DataError(f"`{name}` {reason}")
+    path, note = options.root / name, options.log
+    with as_data_error(f"{path} cannot be read"):
+        if path.is_dir() and (problem := find_missing_weights(path)):
+            raise DataError(f"`{name}` {problem}")
+    tensors = {k: x for k, x in read_tensors(path).items() if k not in spare}
+    if not isinstance(scheme.model, Transformer) or not (path / CONFIG).exists():
+        # Hugging Face tensor names without a config suggest an incomplete download.
+        embeddings = ("embed_tokens.weight", "wte.weight", "lm_head.weight")
+        is_hugging_face = any(key.endswith(embeddings) for key in tensors)
+        if isinstance(scheme.model, Transformer) and path.is_dir() and is_hugging_face:
+            raise DataError(
+                f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
+                "or download the complete directory"
+            )
+        return _replace_initial_values(task, tensors, scheme.train, note, initial)
+    data = scheme.data
+    has_bytes = isinstance(data, Text) and data.tokenizer is None
+    if has_bytes and (path / TOKENIZER).exists():
+        raise InvalidSchemeError(
+            f"`{name}` was trained on tokens, but the data has bytes: set `tokenizer = "
+            f'"{name}/{TOKENIZER}"` in `data text`'
+        )
+    try:
+        converted = from_hugging_face(scheme.model, path, tensors, options.rules)
+    except ValueError as error:
+        raise InvalidSchemeError(f"`{name}`: {error}") from error
+    return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
+
+
+def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
+    """Returns the scheme with the model that a run of format 1 was started with.
+
+    Such a run read some settings of `config.json` differently from `transformers`. Its
+    checkpoints belong to that reading, so the run keeps it, with a warning.
+    """
+    name, model = scheme.train.pretrained, scheme.model
+    if not isinstance(model, Transformer) or name is None or find_path_problem(name):
+        return scheme
+    with contextlib.suppress(ValueError):  # `start_from_weights` reports it.
+        config = read_config(root / name)
+        new, old = parse_settings(config), parse_settings(restate_format_1(config))
+        if misread := {key: old[key] for key in old if old[key] != new[key]}:
+            settings = ", ".join(f"`{key}`" for key in misread)
+            log(
+                f"warning: this run reads `{name}` as diamondc 0.1.0 did, with another "
+                f"{settings} than `transformers`: train in a new directory to read it "
+                "correctly"
+            )
+            return replace(scheme, model=replace(model, **misread))
+    return scheme
+
+
+def _replace_initial_values(
+    task: Task,
+    tensors: Mapping[str, LazyTensor],
+    train: Train,
+    note: LogFn,
+    initial: Mapping[str, LazyTensor] | None = None,
+    *,
+    may_grow: bool = False,
+) -> Task:
+    """Returns a task whose `init` and `load_weights` load the given tensors."""
+    slots = {
+        name: slot
+        for name, slot in _find_slots(task, trace_model_state(task)).items()
+        # LoRA adapters are optional, and keep their initial values if absent.
+        if name in tensors or not is_adapter_param(name)
+    }
+    if (
+        may_grow
+        and "embed" in slots
+        and (count := slots["embed"].shape[0] - tensors["embed"].shape[0]) > 0
+    ):
+        tensors = _add_tokens(dict(tensors), count, train)
+        note(f"the embedding grows by {format_count(count, 'added token')}")
+    source = str(train.pretrained)
+    groups = {
+        name: find_group(train, name.replace(".", "/")) for name in (*slots, *tensors)
+    }
+    heads = _find_new_heads(slots, tensors)
+    new = {name for name, x in groups.items() if x.anew or name.startswith(heads)}
+    _check_tensors(slots, tensors, source, new)
+    random = sorted(new & slots.keys())
+    kept = {name: x for name, x in (initial or {}).items() if name in new}
+    slots = {name: x for name, x in slots.items() if name not in new or name in kept}
+    if frozen := [name for name in random if groups[name].frozen]:
+        raise InvalidSchemeError(
+            f"`{source}` has no weights that fit {format_names(frozen)}, and a new "
+            "head would stay frozen at random values: train it with "
+            '`groups = [group(paths = ["head/*"])]`'
+        )
+    if random:
+        note(f"initialized anew, and not from `{source}`: {format_names(random)}")
+    stored = _stack_blocks(slots, {**tensors, **kept})
+
+    def init(key: jax.Array) -> Params:
+        """Initializes the model, with placeholders for the pretrained parameters."""
+        # Returning zeros lets XLA eliminate the random initialization of replaced
+        # parameters, which takes minutes for a large model.
+        flat = flatten_mapping(task.init(key))
+        zeros = {path: jnp.zeros_like(flat[path]) for path in flat if path in stored}
+        return unflatten_mapping(flat | zeros)
+
+    def load_weights(initial: Params) -> Params:
+        """Replaces the placeholders with the stored tensors, keeping shardings."""
+        flat = flatten_mapping(initial)
+        for path, tensor in stored.items():
+            if path in flat:  # parameters and batch statistics are loaded separately
+                flat[path] = _load_sharded(tensor, like=flat[path])
+                release_pages(tensor)
+        return unflatten_mapping(flat)
+
+    return task._replace(init=init, load_weights=load_weights)
+
+
+def _add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:
+    """Extends the embedding and the output layer by `count` new tokens.
+
+    Each new token gets the mean of the old vectors. Its logit is then the mean logit,
+    so it is no likelier than the old tokens are on average.
+    """
+    dims = {k: dim for dim, k in enumerate(("embed", "head.kernel")) if k in tensors}
+    paths = [name.replace(".", "/") for name in dims]
+    if train.adapt and not all(find_group(train, path).paths for path in paths):
+        raise InvalidSchemeError(
+            "`lora` would leave the added tokens untrained: add `groups = [group(paths "
+            f"= {json.dumps(paths)})]`, with `frozen = true` if they are only padding"
+        )
+    for name, dim in dims.items():
+        mean = tensors[name].mean(dim, np.float64, keepdims=True).repeat(count, dim)
+        tensors[name] = np.append(tensors[name], mean.astype(tensors[name].dtype), dim)
+    return tensors
+
+
+def _find_new_heads(
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
+) -> tuple[str, ...]:
+    """Returns the layers of `head` that the file lacks, or has in another size."""
+    fits: dict[str, set[bool]] = {}
+    for name, slot in slots.items():
+        if name.startswith("head."):
+            layer = fits.setdefault(name[: name.rindex(".") + 1], set())
+            if name in tensors:
+                layer.add(tuple(tensors[name].shape) == slot.shape)
+    return tuple(layer for layer in fits if fits[layer] != {True})
+
+
+def _stack_blocks(
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
+) -> dict[_LeafPath, LazyTensor]:
+    """Returns each leaf's stored value, stacking the blocks of a pipeline."""
+    values: dict[_LeafPath, LazyTensor] = {}
+    blocks_by_path: dict[_LeafPath, dict[int, LazyTensor]] = {}
+    for name, slot in slots.items():
+        if slot.block_index is None:
+            values[slot.path] = tensors[name]
+        else:
+            blocks_by_path.setdefault(slot.path, {})[slot.block_index] = tensors[name]
+    for path, blocks in blocks_by_path.items():
+        values[path] = LazyStack([blocks[i] for i in range(len(blocks))], dim=0)
+    return values
+
+
+def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
+    """Loads a tensor with the dtype and sharding of `like`, one shard at a time."""
+    shards: dict[str, NDArray[Any]] = {}
+
+    def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
+        # The shard is always copied, since the file may change later. A CPU device then
+        # uses the aligned copy directly.
+        if str(index) not in shards:
+            values = np.asarray(tensor[index or ()])
+            if not values.flags.c_contiguous:
+                # bf16 converts far faster in the file's order than while transposing.
+                values = values.astype(like.dtype, order="K", copy=False)
+            shards[str(index)] = _allocate_aligned(values.shape, like.dtype)
+            shards[str(index)][...] = values
+        return shards[str(index)]
+
+    return jax.make_array_from_callback(like.shape, like.sharding, read)
+
+
+def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
+    num_bytes = math.prod(shape) * dtype.itemsize
+    memory = np.empty(num_bytes + _ALIGNMENT, np.uint8)
+    return np.ndarray(shape, dtype, memory, -memory.ctypes.data % _ALIGNMENT)
+
+
+def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
+    """Maps each tensor name, such as `blocks.0.mlp.up.kernel`, to its destination."""
+    slots = {
+        path: _Slot(path, leaf.shape)
+        for path, leaf in flatten_mapping(params).items()
+        if jnp.issubdtype(leaf.dtype, np.floating)  # skips RNG keys and counters
+    }
+    # `export` unstacks pipeline blocks by indexing the leaves. Passing slots instead of
+    # arrays records which index ends up under which name.
+    exported = flatten_mapping(task.export(unflatten_mapping(slots)))
+    return {".".join(map(str, path)): slot for path, slot in exported.items()}
+
+
+def _check_tensors(
+    slots: Mapping[str, _Slot],
+    tensors: Mapping[str, LazyTensor],
+    source: str,
+    new: set[str],
+) -> None:
+    """Raises an error that lists missing, unexpected and misshapen tensors.
+
+    There is no error if all of them are in `new`, the parameters that are not loaded.
+    """
+    expected = {name: str(list(slot.shape)) for name, slot in slots.items()}
+    actual = {name: str(list(tensor.shape)) for name, tensor in tensors.items()}
+    lines = [
+        f"  {name}: the model has {expected.get(name, 'nothing')}, the file "
+        f"{actual.get(name, 'nothing')}"
+        for name in expected | actual
+        if expected.get(name) != actual.get(name)
+    ]
+    if {name for name, _ in expected.items() ^ actual.items()} - new:
+        title = f"the weights in `{source}` do not match the model:"
+        advice = (
+            "use the model that they belong to, or let a part start anew with "
+            '`groups = [group(paths = ["PART/*"], anew = true)]` in `train`'
+        )
+        raise InvalidSchemeError("\n".join([title, *truncate_lines(lines), advice]))

@@ -1,0 +1,275 @@
+"""Wraps a user's PyTorch module and loss, so that JAX can call and differentiate them.
+
+The PyTorch code is traced into a graph of operators when it is first called, and JAX
+then runs that graph. As with `jax.jit`, each form of a call has its own graph. The form
+consists of the mode (training or evaluation), the structure of the arguments, the
+values of those that are not arrays, and the arrays' types and shapes. One graph serves
+all batch sizes, unless the code depends on that size.
+"""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import torch
+from flax import nnx
+
+from diamond.compiler.step.mean import Mean
+from diamond.runtime.hub.graphs import tracing
+from diamond.runtime.hub.graphs.graph import (
+    Graph,
+    GraphModel,
+    Ref,
+    describe_array,
+    iter_refs,
+)
+from diamond.runtime.hub.graphs.interpreter import run_graph
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
+
+
+@jax.tree_util.register_pytree_with_keys_class
+class Outputs(dict[str, Any]):
+    """A model's named outputs as a pytree, such as those of a `transformers` model.
+
+    Like the original, it can be read by key, by attribute or by position.
+    """
+
+    def __missing__(self, key: Any) -> Any:
+        if isinstance(key, str):
+            raise KeyError(key)
+        return tuple(self.values())[key]
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self:
+            raise AttributeError(name)
+        return self[name]
+
+    def tree_flatten_with_keys(self) -> Any:
+        """Flattens the outputs in their own order, where JAX would sort a dict."""
+        return [(jax.tree_util.DictKey(k), x) for k, x in self.items()], tuple(self)
+
+    @classmethod
+    def tree_unflatten(cls, names: Any, values: Any) -> "Outputs":
+        """Inverts `tree_flatten_with_keys`."""
+        return cls(zip(names, values, strict=True))
+
+
+def _to_tree(value: Any) -> Any:
+    """Converts dataclasses and mappings among PyTorch's outputs to `Outputs`.
+
+    Other objects that are no tensors, numbers or strings become None. A cache of
+    attention's keys and values is one of those.
+    """
+    if dataclasses.is_dataclass(value) or isinstance(value, Mapping):
+        fields = value if isinstance(value, Mapping) else vars(value)
+        return jax.tree.map(_to_tree, Outputs(fields))
+    return value if isinstance(value, torch.Tensor | int | float | str) else None
+
+
+class _Traces:
+    """The graphs of a PyTorch function, one for each form in which it is called.
+
+    The function takes and returns pytrees, and may use the tensors of `module`.
+    """
+
+    def __init__(self, module: Any, function: Callable[..., Any]) -> None:
+        self._module, self._function = module, function
+        self._known: list[tuple[Any, Graph, Any]] = []
+
+    def run(self, owner: GraphModule | None, *args: Any) -> Any:
+        """Computes the function on JAX's arrays and the tensors of `owner`."""
+        leaves, treedef = jax.tree.flatten(args)
+        arrays: list[Any] = []
+        marks = [_mark(x, jax.Array | np.ndarray, arrays) for x in leaves]
+        form = treedef, marks, owner is not None and not owner.deterministic
+        found = (x for x in self._known if x[0] == form and x[1].accepts(arrays))
+        if not (known := next(found, None)):
+            marked = jax.tree.unflatten(treedef, marks)
+            known = form, *self._trace(marked, arrays, form[2])
+            self._known.append(known)
+        _, graph, result = known
+        if owner is not None:
+            return _fill(result, owner.run_graph(graph, arrays))
+        pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
+        # An input that is returned unchanged must stay the same object, since
+        # `describe_call` recognizes the arrays of a batch by their identity.
+        outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
+        return _fill(result, outputs)
+
+    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
+        result = None
+
+        def call(*tensors: Any) -> list[Any]:
+            nonlocal result
+            outputs: list[Any] = []
+            tree = jax.tree.map(_to_tree, self._function(*_fill(args, tensors)))
+            result = jax.tree.map(lambda x: _mark(x, torch.Tensor, outputs), tree)
+            return outputs
+
+        inputs = [describe_array(x) for x in arrays]
+        return tracing.trace(self._module, call, inputs, is_training), result
+
+
+class _LossTraces(_Traces):
+    """The graphs of a loss, which is returned as a `Mean` if it is a sum over a count.
+
+    The count of valid targets differs between devices and microbatches. A `Mean` keeps
+    the sum and the count apart, so that each is added up before the one division.
+    """
+
+    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
+        graph, result = super()._trace(args, arrays, is_training)
+        loss, *aux = result if type(result) is tuple else (result,)
+        batch = {Ref("input", x.key) for x in iter_refs(args[0])}
+        ratio = isinstance(loss, Ref) and _find_ratio(graph, loss.key, batch)
+        if not ratio:
+            return graph, result
+        marks: Any = [Ref("array", len(graph.outputs) + i) for i in range(2)]
+        graph = dataclasses.replace(graph, outputs=[*graph.outputs, *ratio])
+        return graph, (Mean(*marks), *aux) if aux else Mean(*marks)
+
+
+def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
+    """Returns the numerator and denominator of an output that divides two sums.
+
+    `cross_entropy` with `ignore_index` is such an output. The result is empty unless
+    the denominator depends on the batch's values and on nothing learned.
+    """
+
+    def name(ref: Any) -> str:
+        if not isinstance(ref, Ref) or ref.kind != "node":
+            return ""
+        node = graph.nodes[ref.key]
+        return name(node.args["x"]) if node.op == "_to_copy.default" else node.op
+
+    quotient = graph.outputs[output]
+    if quotient.kind != "node" or graph.nodes[quotient.key].op != "div.Tensor":
+        return []
+    sums = list(graph.nodes[quotient.key].args.values())
+    if not all(name(ref).startswith("sum.") for ref in sums):
+        return []
+    read = {sums[1]}
+    for index, node in reversed(list(enumerate(graph.nodes))):
+        if Ref("node", index) in read and not node.op.startswith("sym_"):
+            read.update(iter_refs(node.args))
+    sources = {ref for ref in read if ref.kind in ("input", "tensor")}
+    return sums if sources and sources <= batch else []
+
+
+def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
+    """Appends a value of type `kind` to `arrays`, and returns a reference to it."""
+    if not isinstance(value, kind):
+        return value
+    arrays.append(value)
+    return Ref("array", len(arrays) - 1)
+
+
+def _fill(tree: Any, arrays: Any) -> Any:
+    """Replaces the references that `_mark` left in a tree with `arrays`."""
+    return jax.tree.map(lambda x: arrays[x.key] if isinstance(x, Ref) else x, tree)
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class _LiveModel(GraphModel):
+    """A model whose graphs are traced on demand, from a PyTorch module in memory."""
+
+    traces: _Traces
+
+    def call(self, module: Any, args: Any, kwargs: Any) -> Any:
+        return self.traces.run(module, args, kwargs)
+
+
+def convert_module(
+    source: Any, seed: int, *, has_images: bool, wants_logits: bool
+) -> GraphModule:
+    """Returns an NNX module with copies of a PyTorch module's tensors.
+
+    Args:
+        source: The PyTorch module.
+        seed: The seed of its dropout.
+        has_images: Whether it is called with images whose channels come last.
+        wants_logits: Whether to return only `logits` of outputs that have them.
+    """
+
+    def call(args: Any, kwargs: Any) -> Any:
+        if has_images:
+            args = args[0].permute(0, 3, 1, 2).contiguous(), *args[1:]
+        if wants_logits and len(args) == 1 and not kwargs:
+            return _compute_logits(source, *args)
+        return source(*args, **kwargs)
+
+    tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
+    model = _LiveModel(type(source).__name__, tensors, traces=traces)
+    module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
+    # `describe_module` records this list, so that a run refuses to resume with other
+    # layers.
+    module._layers = " ".join(type(x).__name__ for x in source.modules())  # type: ignore[attr-defined]
+    return module
+
+
+def _compute_logits(model: Any, x: Any) -> Any:
+    """Calls a model on `x`, which may be a dict of its arguments."""
+    names = inspect.signature(getattr(type(model), "forward", model)).parameters
+    is_named = isinstance(x, Mapping) and x.keys() <= names.keys()
+    outputs = model(**x) if is_named else model(x)
+    return getattr(outputs, "logits", outputs)
+
+
+class TorchLoss:
+    """A loss written in PyTorch, as a function of a JAX model and JAX arrays.
+
+    If the model is a PyTorch module too, both are traced as one graph. Otherwise, the
+    loss is traced up to its first call of the model, JAX computes that call, and the
+    loss is traced again with the result, until it returns.
+
+    Args:
+        loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
+        source: The model's PyTorch module. If None, the loss can only call the model.
+        has_images: Whether `x` has its channels last, and the loss wants them first.
+    """
+
+    def __init__(self, loss: Any, source: Any, *, has_images: bool) -> None:
+        self.torch_loss, self._source, self._has_images = loss, source, has_images
+        parameters = loss.parameters() if isinstance(loss, torch.nn.Module) else ()
+        if any(x.requires_grad for x in parameters):
+            raise ValueError("the loss has parameters: move them to the model")
+        module = torch.nn.Module() if source is None else source
+        self._whole = _LossTraces(module, lambda batch: self._compute(source, batch))
+        self._parts = _LossTraces(module, self._replay)
+
+    def __call__(self, model: Any, batch: Any) -> Any:
+        """Computes the loss."""
+        if self._has_images:
+            batch = {**batch, "x": batch["x"].transpose(0, 3, 1, 2)}
+        if self._source is not None and isinstance(model, GraphModule):
+            return self._whole.run(model, batch)
+        outputs: list[Any] = []
+        while isinstance(result := self._parts.run(None, batch, outputs), ModelCall):
+            outputs.append(model(*result.args, **result.kwargs))
+        return result
+
+    def _compute(self, model: Any, batch: Any) -> Any:
+        if isinstance(self.torch_loss, torch.nn.Module):
+            return self.torch_loss(_compute_logits(model, batch["x"]), batch["y"])
+        return self.torch_loss(model, batch)
+
+    def _replay(self, batch: Any, outputs: list[Any]) -> Any:
+        """Runs the loss, and answers its calls of the model from `outputs` in turn.
+
+        The result is the loss, or else the first call for which there is no output yet.
+        """
+        left = list(outputs)
+
+        def model(*args: Any, **kwargs: Any) -> Any:
+            if not left:
+                raise ModelCalled(ModelCall(args, kwargs))
+            return left.pop(0)
+
+        try:
+            return self._compute(model, batch)
+        except ModelCalled as signal:
+            return signal.call

@@ -1,0 +1,240 @@
+"""Enforces a policy on a table, before its statistics and names leave the site."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from diamond.dsl.vocabulary.cohort import Among
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import ByColumn
+from diamond.runtime.data.dataset import format_value
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.row_tally import RowTally
+from diamond.runtime.data.sampling import Integers
+from diamond.runtime.failures import DataError
+from diamond.runtime.policy.limits import ADVICE, DataLimits, find_usual_values
+from diamond.runtime.tables.files.columns import (
+    list_columns,
+    make_row_reader,
+    read_strings,
+)
+from diamond.runtime.tables.files.source import RowBlock, find_table_files
+from diamond.runtime.tables.open import ScannedTable, scan_table
+from diamond.runtime.tables.rows.conditions import mark_gaps, mark_values
+from diamond.runtime.tables.rows.folds import OTHER, fold_column, is_folded
+from diamond.runtime.tables.rows.layout import list_roles, read_features
+from diamond.runtime.tables.rows.stats import make_held_out_mask, read_weights
+
+
+def scan_within_limits(
+    config: Table, options: ReadOptions, limits: DataLimits
+) -> ScannedTable:
+    """Like `scan_table`, but refuses files, columns and rows that a policy protects.
+
+    Raises:
+        DataError: If it does, or as `scan_table` does.
+    """
+    root = options.root
+    patterns = [each for each in (config.files, config.held_out) if type(each) is str]
+    limits.check_files(p for each in patterns for p in find_table_files(root, each))
+    limits.check_read_once(find_table_files(root, config.files))
+    table = scan_table(config, options)
+    used, names = table.layout.names, list(list_columns(table.blocks))
+    path = table.blocks[0].file.path
+    tested = [condition.column for condition in config.where]
+    own = {name: x.own_name for name, x in table.blocks[0].file.described.items()}
+    roles = list_roles(config).values()
+    limits.check_columns(path, [*used, *tested, *roles], names, own)
+    if all(policy.columns is None for policy in limits.policies):
+        _check_header(table, used)
+    if limits.min_rows > 1 or limits.min_train_rows:
+        _check_rows(table, limits)
+    if limits.min_rows > 1 and (config.where or config.missing == "mean"):
+        _check_conditions(table, limits)
+    if limits.min_rows > 1 and table.cohort.is_weighted and table.stats.counts:
+        _check_weighted_means(table, limits)
+    return table._replace(min_rows=limits.min_rows, is_withheld=limits.is_withheld)
+
+
+def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
+    """Refuses to send column names that may be the values of a row."""
+    config = table.config
+    named = {config.target, *config.inputs, *config.categories}
+    named.update(table.blocks[0].file.described)
+    for block in table.blocks:
+        line = block.file.dialect.header if block.file.dialect else 0
+        if (config.header or line > 1) and not named.issuperset(used):
+            raise DataError(
+                f"{block.file.path}, line {line}: these column names would leave the "
+                "site, and may be a row of data: name each in `inputs` or "
+                "`categories`, or in the policy's `columns`"
+            )
+
+
+def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a table with too few distinct rows in a split, mean, name or sum."""
+    config, layout, stats = table.config, table.layout, table.stats
+    named = list(layout.categories)
+    # Probabilities do not leave.
+    if layout.has_classes and not table.has_probabilities:
+        named.append(layout.target)
+    full = np.inf if table.cohort.is_weighted else stats.num_train
+    sparse = [i for i, count in enumerate(stats.counts) if 0 < count < full]
+    read_row, minimum = table.make_row_reader(), limits.min_departures
+    tally = RowTally(limits.min_rows, read_row)
+    # The rows that have another number than nearly all others, or lack a category.
+    departures = RowTally(minimum, read_row)
+    usual = _find_usual_values(table, minimum) if minimum > 1 else None
+    first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
+    for block, rows, is_train, counts in _iter_blocks(table):
+        is_used = is_train & counts
+        train, held_out = rows[is_used], rows[~is_train & counts]
+        limits.add_examples(tally, train, held_out, stats.num_train)
+        if sparse or usual is not None:
+            x = read_features(block, layout)
+        for feature in sparse:
+            tally.add(feature, rows[is_train & np.isfinite(x[:, feature])])
+        if usual is not None:
+            departures.add_departures(train, x[is_used], usual)
+        for name in named:
+            folding = config if name in layout.categories else None
+            missing, groups = _group_rows(block, name, folding)
+            for value, positions in groups:
+                if (
+                    folding
+                    and value == OTHER
+                    and minimum == 1
+                    and is_folded(config, name)
+                ):
+                    continue  # Every site lists it, and no sum singles it out.
+                first_rows.setdefault((name, value), (block, positions[0]))
+                tally.add((name, value), rows[positions[is_train[positions]]])
+            if name in layout.categories and is_used[missing].any():
+                departures.add(name, rows[missing[is_used[missing]]])
+
+    small, where = tally.list_small(), f"`{config.files}`"
+    for cell in sorted(small, key=lambda cell: cell not in ADVICE):
+        if cell in ADVICE:
+            raise limits.refuse_rows(f"{where}: {cell}", ADVICE[cell])
+        if isinstance(cell, int):
+            name = layout.find_column(cell)
+            subject = f"{where}: the mean of `{name}` would be that of"
+            raise limits.refuse_rows(subject, "leave the column out of `inputs`")
+        name, (block, row) = cell[0], first_rows[cell]
+        count = sum(isinstance(each, tuple) and each[0] == name for each in small)
+        others = f" and {count - 1:,} others" if count > 1 else ""
+        raise limits.refuse_rows(
+            f"{block.locate(row)}: this value of `{name}`{others} would leave the "
+            "site, each behind",
+            "merge rare values, as the scheme's `fold` does for a category, or do not "
+            "use the column",
+        )
+    for cell in departures.list_small():
+        if isinstance(cell, int):
+            raise limits.refuse_departures(f"{where}: `{layout.find_column(cell)}`")
+        subject = f"{where}: sums would single out the rows without `{cell}`, which are"
+        raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
+
+
+def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a filter that differs from a simpler one in too few rows of a site.
+
+    The difference of the two runs' sums would be the sums of those rows. Under
+    `privacy` the noise covers that, and a refusal would itself tell of an outlier. Only
+    `among` is checked then, since others learn which of its values occur.
+    """
+    is_private = table.options.is_private
+    cohort, partition, start = table.cohort, table.config.partition, 0
+    tally = RowTally(limits.min_rows, make_row_reader(cohort.blocks))
+    for block in cohort.blocks:
+        sites: Any = [(None, np.arange(block.num_rows))]
+        if isinstance(partition, ByColumn):
+            sites = list(_group_rows(block, partition.name)[1])
+        for subject, mask in _iter_differences(table, block, is_private):
+            for site, rows in sites:
+                if mask[rows].any():
+                    tally.add((subject, site), start + rows[mask[rows]])
+        start += block.num_rows
+    for subject, _ in tally.list_small():
+        raise limits.refuse_rows(
+            f"`{table.config.files}`: {subject}",
+            "a run without it would give those rows away, so change or remove it, or "
+            "have the site delete those rows or lower `rows`",
+        )
+
+
+def _iter_differences(
+    table: ScannedTable, block: RowBlock, is_private: bool
+) -> Iterator[tuple[str, Any]]:
+    """Yields the rows on which the filter, a condition or one of its values decides."""
+    failures, has_gap, _ = table.cohort.judge(block)
+    num_failures = failures.sum(axis=0)
+    for name in table.layout.categories if table.config.missing == "mean" else ():
+        if name in table.cohort.required:
+            lacks = mark_gaps(block.read_column(name)) & (num_failures == 0)
+            yield f"the model leaves out the rows without `{name}`, which are", lacks
+    if not is_private:
+        yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
+    for index, condition in enumerate(table.config.where):
+        if is_private and not isinstance(condition, Among):
+            continue
+        name = f"`{condition.column}` in condition {index + 1} of `where`"
+        decides = (num_failures == failures[index]) & ~has_gap
+        yield f"{name} alone leaves out", decides & failures[index]
+        is_listed = failures[index] == condition.exclude
+        listed = block.keep(is_listed)  # which spares a search of all rows for each
+        for value in condition.values if isinstance(condition, Among) else ():
+            has_value = is_listed.copy()
+            has_value[is_listed] = mark_values(listed, condition.column, [value])
+            subject = f"the value `{format_value(value)}` of {name}"
+            yield f"{subject} occurs in", has_value  # Others learn whether it does.
+            yield f"{subject} decides on", has_value & decides
+
+
+def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a mean that is that of a few heavy rows, by Kish's effective size."""
+    totals, squares = np.array(table.stats.counts), np.zeros(table.layout.numeric_width)
+    for block, _, is_train, _ in _iter_blocks(table):
+        weights = read_weights(block, str(table.config.weight)) * is_train
+        shares = np.isfinite(read_features(block, table.layout)) * weights[:, None]
+        squares += ((shares / np.where(totals, totals, 1)) ** 2).sum(axis=0)
+    for feature in np.flatnonzero(squares * (limits.min_rows - 0.5) > 1).tolist():
+        name = table.layout.find_column(feature)
+        subject = f"given the weights, the mean of `{name}` has the equivalent of"
+        raise limits.refuse_rows(subject, "choose more even weights")
+
+
+def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
+    head = np.empty((0, table.layout.numeric_width))
+    for block, _, is_train, counts in _iter_blocks(table):
+        head = np.vstack([head, read_features(block, table.layout)[is_train & counts]])
+        if len(head) >= 2 * min_rows:
+            break
+    return find_usual_values(head, min_rows)
+
+
+def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any, Any]]:
+    """Yields each block, its row indices, and masks of training and weighted rows."""
+    config, start = table.config, 0
+    for index, block in enumerate(table.blocks):
+        is_train = ~make_held_out_mask(index, block, config, table.split)
+        counts = read_weights(block, config.weight) > 0 if config.weight else True
+        yield block, start + np.arange(block.num_rows), is_train, counts
+        start += block.num_rows
+
+
+def _group_rows(
+    block: RowBlock, name: str, folding: Table | None = None
+) -> tuple[Integers, Iterator[Any]]:
+    """Returns the rows that lack a column, and each of its values with its rows."""
+    with block.wrap_errors(name):
+        column = read_strings(block.read_column(name))
+    column = fold_column(folding, name, column) if folding else column
+    encoded = column.combine_chunks().dictionary_encode()
+    codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
+    order = np.argsort(codes, kind="stable")
+    starts = np.searchsorted(codes[order], np.arange(len(encoded.dictionary)))
+    missing, *groups = np.split(order, starts)
+    return missing, zip(encoded.dictionary.to_pylist(), groups, strict=True)

@@ -1,0 +1,193 @@
+"""`kaplan_meier`: survival curves from counts in fixed bins, and the log-rank test.
+
+A site, which is one holder of data, sends no exact times. It counts its events and
+censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`.
+Each time of the grid is a bin, and so is each gap between two times, and all that
+follows the last. The numbers at risk at the times of the grid are thus exact, unless a
+site's policy makes it pool small counts (`bins.py`). Within a gap the order is unknown,
+so a censored row counts as half at risk, as in a life table.
+
+The log-rank test is stratified by site, so each site can use its exact times. For the
+test, a site sends the observed minus the expected events of each group, and their
+covariance.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import KaplanMeier
+from diamond.runtime.data.dataset import EVENT
+from diamond.runtime.sums.contract import Arrays, Columns, Records, StudyRows, Sums
+from diamond.runtime.sums.models.describe import Groups, find_groups
+from diamond.runtime.sums.moments import Array
+from diamond.runtime.sums.regressions import inference
+from diamond.runtime.sums.regressions.risk_sets import sort_by_time
+from diamond.runtime.training.evaluation.bins import pool_counts
+
+
+def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:
+    """Builds the model, which needs one pass over the rows."""
+    count = int(round(term.until / term.every, 9)) + 1
+    times = [float(f"{k * term.every:.15g}") for k in range(count)]
+    model = _Curves(times, find_groups(term.by, columns))
+    return Sums(
+        model.init,
+        model.statistics,
+        # The sites' sums are combined as a scaled mean, whose rounding errors may leave
+        # a count slightly off a whole number.
+        lambda params, totals: totals | {"counts": totals["counts"].round()},
+        lambda before, after: True,
+        max_passes=1,
+        tabulate=lambda params: model.tabulate_more(params)["medians"],
+        needs_whole_site=lambda params: True,
+        tabulate_more=model.tabulate_more,
+    )
+
+
+@dataclass(frozen=True)
+class _Curves:
+    times: list[float]
+    groups: Groups
+
+    def init(self, seed: int) -> Arrays:
+        size = len(self.groups.names)
+        return {
+            "counts": np.zeros((size, 2, 2 * len(self.times))),  # censored, and events
+            "slack": np.zeros(()),  # how far pooling may have moved a running total
+            "excess": np.zeros(size),
+            "covariance": np.zeros((size, size)),
+        }
+
+    def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
+        members, counts = self.groups.mark(rows), np.zeros_like(params["counts"])
+        # Even bins are the times of the grid, and odd bins are the gaps. The tolerance
+        # puts 0.3 on a grid of 0.1, even if it was stored in single precision.
+        places = np.minimum(rows.y / self.times[1], len(self.times) - 0.5)
+        bins = np.floor(places * (1 + 1e-7)) + np.ceil(places * (1 - 1e-7))
+        for group, event in np.ndindex(counts.shape[:2]):
+            own = bins[members[group] & (rows.roles[EVENT] == event)].astype(int)
+            exact = np.bincount(own, minlength=counts.shape[2])
+            counts[group, event] = pool_counts(exact, rows.min_rows)
+        sums = {"counts": counts, "slack": np.array(rows.min_rows - 1.0)}
+        return sums | _sum_log_rank(rows, members)
+
+    def tabulate_more(self, params: Arrays) -> dict[str, Records]:
+        curves: Records = []
+        medians: Records = []
+        for name, counts in zip(self.groups.names, params["counts"], strict=True):
+            if not (curve := _tabulate_curve(self.times, counts, params["slack"])):
+                continue
+            label = {"group": name, "by": self.groups.column}
+            curves += [label | row for row in curve]
+            sizes = {"rows": int(counts.sum()), "events": int(counts[1].sum())}
+            median = {"median": _find_median(curve, "survival")}
+            bounds = {key: _find_median(curve, key) for key in ("lower", "upper")}
+            medians.append({**label, **sizes, **median, **bounds})
+        test = _test_log_rank(params["excess"], params["covariance"])
+        notes = [{"note": note} for note in self._iter_notes(params, bool(test))]
+        return {
+            "survival": curves,
+            "medians": medians,
+            "log_rank": test,
+            "notes": notes,
+        }
+
+    def _iter_notes(self, params: Arrays, has_test: bool) -> Iterator[str]:
+        if not params["counts"][:, 1].any():
+            yield "No row has had the event. Check `event` and `event_class`."
+        yield (
+            f"Survival curves end by {self.times[-1]:g}, and a later median is not "
+            "shown. Their intervals are Greenwood's, on the logarithmic scale."
+        )
+        if params["counts"][..., 1:-1:2].any():
+            yield (
+                f"Some times lie between the multiples of {self.times[1]:g}, so the "
+                "curves are those of a life table, and medians are rounded up."
+            )
+        if params["slack"]:
+            yield (
+                "Under a policy, sites pool small counts of neighbouring times, "
+                "so curves and medians are coarsened. A group's events by a time may "
+                f"be off by up to {params['slack']:.0f}, and so may its censored rows. "
+                "Intervals are widened by that share of the rows at risk, and a curve "
+                "ends where no more rows than that are left."
+            )
+        if has_test:
+            yield "The log-rank test takes all exact times, and is stratified by site."
+        elif len(self.groups.names) > 1:
+            yield "There is no log-rank test: no site can compare two groups."
+
+
+@np.errstate(divide="ignore", invalid="ignore")
+def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
+    """Returns a record for each time of the grid, until no row is left.
+
+    `counts` holds one group's censored rows and events in each bin. `slack` bounds how
+    many rows the pooling of small counts may have moved past any time.
+    """
+    from scipy import special  # Only a table needs it.
+
+    censored, events = counts
+    at_risk = (censored + events)[::-1].cumsum()[::-1]
+    # Pooling may move the last rows to an earlier bin, which would drop the curve to 0.
+    # So the curve ends while more than `slack` rows are left.
+    end = max(np.sum(at_risk - events > slack), 1) if slack else len(events)
+    is_gap = np.arange(len(events)) % 2
+    exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
+    survival = np.cumprod(1 - events / exposed)
+    error = np.sqrt(np.cumsum(events / exposed / (exposed - events)))
+    margin = special.ndtri((1 + inference.CONFIDENCE) / 2) * error
+    # The interval is widened to cover the rows that pooling has moved.
+    factor = np.exp(np.hypot(margin, slack / exposed))
+    return [
+        {
+            "time": times[i // 2],
+            "at_risk": int(at_risk[i]),
+            "events": int(events[gap : i + 1].sum()),
+            "censored": int(censored[gap : i + 1].sum()),
+            "survival": float(survival[i]),
+            "lower": float(survival[i] / factor[i]) if survival[i] else None,
+            "upper": float(min(survival[i] * factor[i], 1)) if survival[i] else None,
+        }
+        for i in range(0, end, 2)
+        if at_risk[gap := max(i - 1, 0)]
+    ]
+
+
+def _find_median(curve: Records, key: str) -> float | None:
+    """Returns the first time at which a curve is at most 0.5, or None if it never is.
+
+    If the curve stays at exactly 0.5 and then falls, the middle of that stay is
+    returned.
+    """
+    points = [(row["time"], row[key]) for row in curve if row[key] is not None]
+    reached = [time for time, value in points if value < 0.5 + 1e-9]
+    passed = [time for time, value in points if value < 0.5 - 1e-9]
+    return (reached[0] + (passed or reached)[0]) / 2 if reached else None
+
+
+def _sum_log_rank(rows: StudyRows, members: Array) -> Arrays:
+    """Returns each group's observed minus expected events, and their covariance."""
+    order, starts, ends = sort_by_time(rows)
+    shares = np.array([each[order].cumsum()[ends - 1] / ends for each in members])
+    ties = ends - starts
+    variances = ties * (ends - ties) / np.maximum(ends - 1, 1)  # hypergeometric
+    products = (shares * variances) @ shares.T
+    # The diagonal would cancel below, so leave it out and avoid its rounding errors.
+    np.fill_diagonal(products, 0)
+    return {
+        "excess": members @ rows.roles[EVENT] - shares @ ties,
+        "covariance": np.diag(products.sum(0)) - products,
+    }
+
+
+def _test_log_rank(excess: Array, covariance: Array) -> Records:
+    from scipy import special
+
+    solution, _, freedom, _ = np.linalg.lstsq(covariance, excess, rcond=1e-10)
+    statistic = excess @ solution
+    test = {"chi_squared": statistic, "degrees_of_freedom": freedom}
+    test["p_value"] = special.chdtrc(freedom, statistic)
+    return inference.tabulate_statistics(test) if freedom else []

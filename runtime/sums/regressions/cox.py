@@ -1,0 +1,171 @@
+"""`cox`: proportional hazards with a baseline for each site, by Newton's method.
+
+    hazard of a row = baseline of its site (time) * exp(offset + x W)
+
+A site is one holder of data, and each site is a stratum. Risk sets thus hold the rows
+of a single site, so no time of an event leaves it. A site sends the gradient of its
+partial likelihood (`risk_sets.py`) and the lower triangle of the Hessian. The model has
+no intercept, but its arrays keep the intercept's place, so that `newton.py` can treat
+it like any other regression.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import Cox
+from diamond.runtime.data.dataset import EVENT
+from diamond.runtime.sums import moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
+from diamond.runtime.sums.moments import Array
+from diamond.runtime.sums.regressions import degeneracy, newton
+from diamond.runtime.sums.regressions.closing import add_closing_pass
+from diamond.runtime.sums.regressions.linear_model import (
+    Guess,
+    LinearModel,
+    Products,
+    count_coefficients,
+)
+from diamond.runtime.sums.regressions.regression import solve_model
+from diamond.runtime.sums.regressions.risk_sets import PartialLikelihood
+from diamond.runtime.training.engine import FitError
+
+# A coefficient is taken to grow without bound once the curvature along it, per event
+# and in standardized units, has fallen below this.
+VANISHED = 1e-10
+MAX_OVERFLOWS = 12
+_COUNTS = ("num_rows", "num_events", "sites_without_events", "weighted_sites")
+
+
+def cox(term: Cox, columns: Columns, tolerance: float) -> Sums:
+    """Builds the Cox model, whose update also guards against diverging coefficients.
+
+    A step after which the risks overflow is shortened. If that happens too often, or if
+    the likelihood has become flat along a coefficient, the fit raises `FitError`.
+    """
+    model = _Hazards(term, columns)
+    solver = newton.Newton(model, tolerance)
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        if params["num_steps"] and totals["overflows"]:
+            if (count := params["overflows"] + 1) > MAX_OVERFLOWS:
+                raise solver.explain_separation(params, totals, params["weights"])
+            return (
+                params
+                | newton.shorten_step(params, np.zeros(()))
+                | {"overflows": count}
+            )
+        after, events = solver.update(params, totals), totals["events"]
+        covariance = moments.unpack_gram(after["covariance"])
+        growth = np.diag(covariance * newton.get_scales(after) ** 2) * events
+        if growth.max() > 1 / VANISHED and after["descent"] < 1e-6 * events:
+            raise solver.explain_separation(params, totals, covariance[growth.argmax()])
+        return after
+
+    sums = solve_model(solver)._replace(update=update, needs_whole_site=lambda _: True)
+    return add_closing_pass(sums, model)
+
+
+class _Hazards(LinearModel):
+    """The Cox model, in the form that Newton's method needs."""
+
+    has_baseline = True
+    ratio = "hazard_ratio"
+
+    def init(self, seed: int) -> Arrays:
+        return super().init(seed) | {k: np.zeros(()) for k in (*_COUNTS, "overflows")}
+
+    def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
+        site, (x, _, weights) = self._differentiate(params, rows, by_row=False), rows
+        events = weights * rows.roles[EVENT]
+        total = events.sum()
+        # Far from the solution, rounding may leave no curvature. A small floor on the
+        # diagonal keeps the Hessian invertible.
+        floor = degeneracy.FLAT * total * newton.get_scales(params)[:, 0] ** 2
+        hessian = np.pad(site.hessian, (1, 0)) + np.diag(
+            floor * (params["num_steps"] > 0)
+        )
+        # In other regressions, the Hessian's first row holds weighted sums of the
+        # columns, from which the solver takes their means. Here the events are the
+        # weights.
+        sums = np.r_[total, events @ x - total * params["center"]]
+        hessian[:, 0] = self.get_basis(params) @ sums
+        counts = np.count_nonzero(weights), np.count_nonzero(events)
+        is_weighted = ((weights > 0) & (np.abs(weights - 1) > 1e-6)).any()
+        return {
+            LOSS: np.array(site.loss),
+            "gradient": np.r_[0, site.gradient][:, None],
+            "hessian": moments.pack_triangle(hessian)[None],
+            "overflows": np.array(site.overflows, float),
+            "events": total,
+            "counts": np.array([*counts, not total, is_weighted], float),
+            "weight": weights.sum(),
+            "sums": weights @ x,
+            "squares": np.einsum("i,ij,ij->j", weights, x, x),
+        }
+
+    def find_row_gradients(self, params: Arrays, rows: StudyRows) -> Array:
+        gradients = self._differentiate(params, rows, by_row=True).find_row_gradients()
+        return np.pad(gradients, ((1, 0), (0, 0)))
+
+    def _differentiate(
+        self, params: Arrays, rows: StudyRows, *, by_row: bool
+    ) -> PartialLikelihood:
+        basis, weights = self.get_basis(params)[1:, 1:], params["weights"][1:, 0]
+        return PartialLikelihood(rows, basis, weights, by_row=by_row)
+
+    def survey(self, totals: Arrays) -> Arrays:
+        if not totals["events"]:
+            raise FitError("no row has had the event: check `event` and `event_class`")
+        if totals["overflows"]:
+            raise FitError("`offset` is too large for a logarithm: use `exposure`")
+        mean, second = (totals[key] / totals["weight"] for key in ("sums", "squares"))
+        within = np.diag(moments.unpack_gram(totals["hessian"][0]))[1:]
+        is_flat = within <= moments.ROUNDING**2 * totals["squares"]
+        varies = second - mean**2 > 1e-10 * second
+        if len(names := np.array(self.columns.features)[is_flat & varies]):
+            raise FitError(
+                "`cox` compares the rows at risk within each site, so it cannot "
+                "estimate what is constant within each: leave out "
+                + moments.name_columns(names)
+            )
+        counts = dict(zip(_COUNTS, totals["counts"].round(), strict=True))
+        return counts | {"null_deviance": 2 * totals[LOSS]}
+
+    def guess(self, totals: Arrays, products: Products) -> Guess:
+        return Guess(0.0, moments.solve(products.scatter, products.cross), totals[LOSS])
+
+    def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
+        return {"deviance": 2 * loss}
+
+    def explain_separation(self, names: str, totals: Arrays) -> str:
+        return (
+            f"the likelihood is monotone in {names}, so the coefficients grow without "
+            "bound: merge or filter out a level without events, leave out a column "
+            "that gives the order of events away, or correct an extreme value"
+        )
+
+    def measure_fit(self, params: Arrays) -> dict[str, Any]:
+        from scipy.special import chdtrc  # Only a table needs it.
+
+        ratio = np.maximum(params["null_deviance"] - params["deviance"], 0)
+        freedom = count_coefficients(params) or np.nan
+        return {
+            "events": params["num_events"],
+            "likelihood_ratio": ratio,
+            "likelihood_ratio_p_value": chdtrc(freedom, ratio),
+            "log_likelihood": -params["deviance"] / 2,
+        }
+
+    def iter_notes(self, params: Arrays) -> Iterator[str]:
+        yield (
+            "The Cox model is stratified by site, with Efron's method for ties. "
+            "Proportional hazards are not tested."
+        )
+        if self.term.errors != "classical":
+            yield "The likelihood ratio test and AIC take rows as independent cases."
+        elif params["weighted_sites"]:
+            yield "A weight counts as so many cases. Others need `errors = robust`."
+        if count := params["sites_without_events"]:
+            yield f"At {count:.0f} of the sites there is no event, and nothing to fit."

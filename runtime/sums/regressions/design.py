@@ -1,0 +1,209 @@
+"""Derives a regression's features from the table's, by its `terms`.
+
+The `terms` are the transforms that the user lists: logarithms, powers, bands, splines
+and interactions. The model gets the derived `Columns` and rows, and knows nothing of
+the terms. The same functions compute on NumPy's arrays in a pass, and on JAX's for
+predictions.
+
+Splines are restricted cubic splines, in the basis of Harrell, "Regression Modeling
+Strategies" (2015), 2.4.
+"""
+
+import bisect
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from diamond.dsl.vocabulary.transforms import (
+    Bands,
+    Interaction,
+    Log,
+    Powers,
+    Spline,
+    Transform,
+)
+from diamond.runtime.sums.contract import Columns, Sums
+from diamond.runtime.sums.moments import check_unknowns, name_columns
+from diamond.runtime.tables.wildcards import select_columns
+
+
+class Variable(NamedTuple):
+    """The features that stand for one column, or for one interaction."""
+
+    features: Sequence[str]
+    compute: Callable[[Any], list[Any]]  # from `Rows.x` to a vector for each feature
+    levels: tuple[str, ...] = ()  # of a category, with the reference first
+    # For a spline, these are the ranges of the column on which its B-splines are not
+    # zero. A combination of the features thus depends on the rows of one range alone.
+    supports: Sequence[tuple[float, float]] = ()
+
+    def drop_reference(self) -> "Variable":
+        """Returns the variable without the feature of its reference level, if any."""
+        start = 1 if self.levels else 0
+        return Variable(self.features[start:], lambda x: self.compute(x)[start:])
+
+
+class Design:
+    """The features of a regression, and how to compute them from a table's.
+
+    Attributes:
+        columns: The description of the derived features. Numbers come first, then
+            interactions, then one-hot categories.
+        variables: The features that stand for each column of the table, by its name.
+        interactions: The variables that each interaction multiplies.
+
+    Raises:
+        ValueError: If a term does not suit the columns.
+    """
+
+    def __init__(self, terms: Sequence[Transform], columns: Columns) -> None:
+        plain = _list_variables(columns)
+        self.variables = dict(plain)
+        for term in terms:
+            if isinstance(term, Interaction):
+                continue
+            name = self._find(term.column)
+            if plain[name].levels:
+                raise ValueError(
+                    f"`terms` transforms `{name}`, which is a category: move it from "
+                    "`categories` to `inputs`"
+                )
+            if self.variables[name] is not plain[name]:
+                raise ValueError(f"`terms` transforms `{name}` twice: remove one")
+            make = _TRANSFORMS[type(term)]
+            self.variables[name] = make(term, name, columns.features.index(name))
+        self.interactions = [
+            [self.variables[self._find(name)] for name in term.columns]
+            for term in terms
+            if isinstance(term, Interaction)
+        ]
+        categories = {name: v for name, v in self.variables.items() if v.levels}
+        self._parts = [
+            *(v for v in self.variables.values() if not v.levels),
+            *map(_multiply, self.interactions),
+            *categories.values(),
+        ]
+        self.columns = columns._replace(
+            features=tuple(name for part in self._parts for name in part.features),
+            categories={name: v.levels for name, v in categories.items()},
+        )
+
+    def derive(self, x: Any) -> Any:
+        """Converts rows of the table's features to rows of the derived ones."""
+        vectors = [vector for part in self._parts for vector in part.compute(x)]
+        return x.__array_namespace__().stack(vectors).T
+
+    def adapt(self, sums: Sums) -> Sums:
+        """Wraps a model of the derived features, so that it takes the table's rows."""
+        derive, predict, measure = self.derive, sums.predict, sums.measure
+        return sums._replace(
+            statistics=lambda params, rows: sums.statistics(
+                params, rows.with_features(derive(rows.x))
+            ),
+            predict=predict and (lambda params, x: predict(params, derive(x))),
+            measure=measure
+            and (
+                lambda params, rows: measure(params, {**rows, "x": derive(rows["x"])})
+            ),
+        )
+
+    def _find(self, name: str) -> str:
+        matches = select_columns([name], list(self.variables))
+        if len(matches) != 1:
+            raise ValueError(
+                f"`terms` names `{name}`, but the model's columns are "
+                f"{name_columns(self.variables) or 'none'}: name one of them, or add "
+                "it to `inputs` or `categories`"
+            )
+        return matches[0]
+
+
+def _list_variables(columns: Columns) -> dict[str, Variable]:
+    def select(start: int, levels: tuple[str, ...] = ()) -> Variable:
+        part = slice(start, start + (len(levels) or 1))
+        return Variable(columns.features[part], lambda x: list(x.T[part]), levels)
+
+    start = len(columns.features) - sum(map(len, columns.categories.values()))
+    variables = {name: select(i) for i, name in enumerate(columns.features[:start])}
+    for name, levels in columns.categories.items():
+        if levels:
+            variables[name] = select(start, levels)
+        start += len(levels)
+    return variables
+
+
+def _multiply(variables: Sequence[Variable]) -> Variable:
+    """Returns an interaction: all products of one feature from each variable."""
+
+    def compute(x: Any) -> list[Any]:
+        products = itertools.product(*(factor.compute(x) for factor in factors))
+        return list(map(math.prod, products))
+
+    factors = [variable.drop_reference() for variable in variables]
+    check_unknowns(math.prod(len(factor.features) for factor in factors))
+    names = itertools.product(*(factor.features for factor in factors))
+    return Variable(list(map(":".join, names)), compute)
+
+
+def _take_log(term: Log, name: str, index: int) -> Variable:
+    return Variable(
+        [f"log({name}{term.plus:+.15g})" if term.plus else f"log({name})"],
+        lambda x: [x.__array_namespace__().log(x[:, index] + term.plus)],
+    )
+
+
+def _take_powers(term: Powers, name: str, index: int) -> Variable:
+    def compute(x: Any) -> list[Any]:
+        base = (x[:, index] - term.center) / term.per
+        return [base**power for power in range(1, term.degree + 1)]
+
+    name = f"({name}{-term.center:+.15g})" if term.center else name
+    name = f"({name}/{term.per:.15g})" if term.per != 1 else name
+    higher = (f"{name}^{power}" for power in range(2, term.degree + 1))
+    return Variable([name, *higher], compute)
+
+
+def _cut_bands(term: Bands, name: str, index: int) -> Variable:
+    def compute(x: Any) -> list[Any]:
+        values = x[:, index]
+        return [1.0 * ((low <= values) & (values < high)) for low, high in bands]
+
+    def describe(low: float, high: float) -> str:
+        if low == -math.inf:
+            return f"under {high:.15g}"
+        end = "or more" if high == math.inf else f"to under {high:.15g}"
+        return f"{low:.15g} {end}"
+
+    bands = list(itertools.pairwise([-math.inf, *term.edges, math.inf]))
+    if term.reference is not None:
+        bands.insert(0, bands.pop(bisect.bisect(term.edges, term.reference)))
+    levels = tuple(itertools.starmap(describe, bands))
+    return Variable([f"{name}={level}" for level in levels], compute, levels)
+
+
+def _make_spline(term: Spline, name: str, index: int) -> Variable:
+    *knots, penultimate, last = term.knots
+
+    def compute(x: Any) -> list[Any]:
+        def cube(knot: float) -> Any:  # The divisor gives it the column's unit.
+            return (x[:, index] - knot).clip(0) ** 3 / (last - knots[0]) ** 2
+
+        # These two terms cancel the cubic and quadratic parts beyond the last knot, so
+        # that the spline is linear there.
+        near, far = (cube(k) / (last - penultimate) for k in (penultimate, last))
+        bends = (cube(k) - near * (last - k) + far * (penultimate - k) for k in knots)
+        return [x[:, index], *bends]
+
+    names = [name + "'" * count for count in range(len(knots) + 1)]
+    # A cubic B-spline spans four intervals between knots.
+    ends = [-math.inf] * 2 + [*term.knots] + [math.inf] * 2
+    return Variable(names, compute, supports=list(zip(ends, ends[4:], strict=False)))
+
+
+_TRANSFORMS: dict[type, Callable[[Any, str, int], Variable]] = {
+    Log: _take_log,
+    Powers: _take_powers,
+    Bands: _cut_bands,
+    Spline: _make_spline,
+}

@@ -1,0 +1,99 @@
+"""Puts together the regressions `linear`, `logistic` and `poisson`.
+
+A family (`families.py`) supplies the sums over the rows, and Newton's method
+(`newton.py`) updates the coefficients from them. A logistic regression may add Firth's
+correction, or start from a sample of many rows. Robust errors and the AUROC add a
+closing pass over the rows (`closing.py`).
+"""
+
+from functools import partial
+
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
+from diamond.runtime.data import sampling
+from diamond.runtime.sums.contract import Arrays, Columns, Sums
+from diamond.runtime.sums.regressions import families, firth, regression_tables
+from diamond.runtime.sums.regressions.closing import add_closing_pass
+from diamond.runtime.sums.regressions.linear_model import NO_OBJECTIVE
+from diamond.runtime.sums.regressions.newton import Newton
+from diamond.runtime.training.engine import FitError
+
+# The fit to a sample stops at this tolerance, since its sampling error is larger
+# anyway.
+ROUGH_TOLERANCE = 1e-3
+MAX_ROUGH_PASSES = 15
+_LEFT = "rough_passes_left"
+
+
+def regression(
+    term: Linear | Logistic | Poisson,
+    columns: Columns,
+    tolerance: float,
+    refines_errors: bool = True,
+) -> Sums:
+    """Builds `linear`, `logistic` or `poisson`.
+
+    A run that began in format 2 of the run directory turns `refines_errors` off, so
+    that it ends at the same pass as under the release that began it.
+    """
+    model = families.FAMILIES[type(term)](term, columns)
+    solver = Newton(model, tolerance, refines_errors=refines_errors)
+    sums = solve_model(solver)._replace(measure=model.measure)
+    if isinstance(term, Logistic):
+        if term.firth:
+            sums = firth.correct_bias(sums, model, tolerance)
+        elif term.intercept and columns.num_rows >= sampling.MIN_ROWS_TO_SAMPLE:
+            sums = _start_from_sample(
+                sums, solve_model(Newton(model, ROUGH_TOLERANCE, refines_errors=False))
+            )
+    return add_closing_pass(sums, model)
+
+
+def solve_model(solver: Newton) -> Sums:
+    """Returns the `Sums` that fit a solver's model and tabulate its results."""
+    model = solver.model
+    return Sums(
+        model.init,
+        model.statistics,
+        solver.update,
+        lambda _, params: bool(params["is_done"]),
+        model.predict,
+        max_passes=8 if model.is_least_squares else 100,
+        tabulate=partial(regression_tables.tabulate, model),
+        export=model.export,
+        tabulate_more=partial(regression_tables.tabulate_more, model),
+    )
+
+
+def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
+    """Returns the model `sums`, preceded by passes of `rough` over a sample of rows.
+
+    Newton's method needs five to ten passes from afar, and two or three from close by.
+    A sample only supplies the start, so the result is still that of all rows. If the
+    sample misleads, the fit starts anew on all rows.
+    """
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        if not params[_LEFT]:
+            return sums.update(params, totals) | {_LEFT: params[_LEFT]}
+        start = sums.init(0) | {_LEFT: np.zeros(())}  # The seed has no effect.
+        try:
+            after = rough.update(params, totals) | {_LEFT: params[_LEFT] - 1}
+        except FitError:  # All rows may determine what the sample does not.
+            return start
+        if not rough.done(params, after):
+            return after if after[_LEFT] else start
+        if not after["spread"].all():  # Other rows may vary in a column left out.
+            return start
+        kept = {name: after[name] for name in ("center", "spread", "basis", "weights")}
+        kept |= {"num_steps": np.ones(()), "objective": np.array(NO_OBJECTIVE)}
+        return start | kept
+
+    return sums._replace(
+        init=lambda seed: sums.init(seed) | {_LEFT: np.array(float(MAX_ROUGH_PASSES))},
+        update=update,
+        done=lambda before, after: not before[_LEFT] and sums.done(before, after),
+        max_passes=sums.max_passes and sums.max_passes + MAX_ROUGH_PASSES,
+        is_rough=lambda params: bool(params[_LEFT]),
+    )

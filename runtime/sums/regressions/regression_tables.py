@@ -1,0 +1,134 @@
+"""Makes the tables of a fitted regression: coefficients, fit, covariance and notes.
+
+A table is a list of records, each a dict from the names of its cells to their values.
+The tables are computed from the stored parameters alone, without the data.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from diamond.runtime.sums import moments
+from diamond.runtime.sums.contract import Arrays, Records
+from diamond.runtime.sums.regressions import degeneracy, inference
+from diamond.runtime.sums.regressions.linear_model import (
+    LinearModel,
+    count_coefficients,
+    is_whitened,
+)
+
+FEW_CLUSTERS = 30
+INTERCEPT = "(intercept)"
+# The covariance table has a record for each pair, so it is limited to this many
+# coefficients.
+MAX_COVARIANCE_SIDE = 300
+
+
+def tabulate(model: LinearModel, params: Arrays) -> Records:
+    """Returns the table of coefficients, with a record for each class and column."""
+    freedom = math.inf
+    if model.is_least_squares:
+        freedom = max(float(params["num_rows"]) - count_coefficients(params), 0)
+        if model.term.errors == "clustered":
+            freedom = float(params["clusters"]) - 1
+    coefficients, table = model.find_coefficients(params), []
+    for k in np.flatnonzero(model.reported.any(1)):  # A baseline has only zeros.
+        records = inference.tabulate_coefficients(
+            (INTERCEPT, *model.columns.features),
+            coefficients[:, k],
+            None if model.l2 else params["errors"][:, k] * _has_errors(model, params),
+            ratio=None if model.l2 else model.ratio,
+            freedom=freedom,
+        )
+        label = {"class": model.classes[k]} if model.classes else {}
+        table += [label | row for row in records[0 if model.has_intercept else 1 :]]
+    return table
+
+
+def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
+    """Returns the tables of notes, reference levels, fit and covariance, by name.
+
+    An unfinished fit has only the first two. The covariance is also left out if it is
+    very large, or if the fit has no standard errors.
+    """
+    tables = {"notes": [{"note": note} for note in _iter_notes(model, params)]}
+    means = params["center"] + params["off_center"]
+    tables["references"] = [
+        {"column": model.columns.features[index]}
+        for index in degeneracy.list_references(model.columns, means)
+        if not params["spread"][1 + index]
+    ]
+    if not params["is_done"] or not params["num_rows"]:
+        return tables
+    tables["fit"] = inference.tabulate_statistics(_measure_fit(model, params))
+    is_small = params["errors"].size <= MAX_COVARIANCE_SIDE
+    if is_small and _has_errors(model, params) and not model.l2:
+        names = [INTERCEPT, *model.columns.features]
+        if len(model.classes) > 2:
+            names = [f"{k}: {name}" for k in model.classes for name in names]
+        to_units = model.map_to_units(params)
+        matrix = np.vstack([np.kron(to_units, row) for row in model.reported])
+        covariance = matrix @ moments.unpack_gram(params["covariance"]) @ matrix.T
+        tables["covariance"] = inference.tabulate_covariance(names, covariance)
+    return tables
+
+
+def _has_errors(model: LinearModel, params: Arrays) -> bool:
+    """Returns whether the stored standard errors are of the kind that was asked for.
+
+    Robust errors replace the classical ones only in a last pass (`closing.py`).
+    """
+    return model.term.errors == "classical" or bool(params["is_closed"])
+
+
+@np.errstate(divide="ignore", invalid="ignore")
+def _measure_fit(model: LinearModel, params: Arrays) -> dict[str, Any]:
+    rows, count = params["num_rows"], count_coefficients(params)
+    fit: dict[str, Any] = {"rows": rows, "coefficients": count}
+    if model.term.errors == "clustered":
+        fit["clusters"] = params["clusters"] or math.nan
+    if not model.l2:
+        fit |= model.measure_fit(params)
+        # The variance of least squares is one more parameter.
+        fit["aic"] = 2 * (count + model.is_least_squares - fit["log_likelihood"])
+    if "auroc" in params and params["auroc"].any():
+        fit["auroc"], fit["auroc_error_bound"] = params["auroc"]
+    return fit
+
+
+def _iter_notes(model: LinearModel, params: Arrays) -> Iterator[str]:
+    term = model.term
+    if not params.get("is_closed", params["is_done"]):
+        yield "The passes ended before the fit did, so no figure is final."
+    elif not params["num_rows"]:
+        yield "An earlier version stored this run: fit it anew for all statistics."
+    if model.l2:
+        yield "The coefficients are penalized by `l2`, so they have no standard errors."
+        return
+    tests = "Student's t" if model.is_least_squares else "the normal distribution"
+    yield f"Standard errors are {term.errors}. Wald's intervals and tests use {tests}."
+    if term.errors != "classical" and not model.has_baseline:
+        count = "G" if term.errors == "clustered" else "n"
+        more = " times (n - 1) / (n - k)" if model.is_least_squares else ""
+        yield f"Variances have the small-sample factor {count} / ({count} - 1){more}."
+    if term.errors == "clustered":
+        yield (
+            "Each site forms its own clusters. A `group` with rows at several sites "
+            "counts as several clusters, which can make the errors too small."
+        )
+        if 0 < params["clusters"] <= max(FEW_CLUSTERS, count_coefficients(params)):
+            yield f"With {params['clusters']:.0f} clusters, the errors are unreliable."
+    yield from model.iter_notes(params)
+    # A large gain means that decorrelating had to magnify a tiny difference between
+    # this column and a combination of the others.
+    gains = np.abs(model.get_basis(params)).max(0) * params["spread"]
+    if is_whitened(params) and gains.max() > 1000:
+        names = moments.name_columns(np.array(model.columns.features)[gains[1:] > 1000])
+        yield (
+            f"The columns {names} are nearly collinear. If one is a rounded sum or "
+            "multiple of the others, their coefficients mean nothing: leave it out."
+        )
+    if params["errors"].size > MAX_COVARIANCE_SIDE:
+        yield f"Over {MAX_COVARIANCE_SIDE} coefficients have no table of covariances."

@@ -1,0 +1,89 @@
+"""Brings a site's description of its data to the reader of tables.
+
+The description is merged into the table's settings only when the files are read, so it
+is in neither the scheme nor anything else that is stored or sent.
+`table/translation.py` converts the values.
+"""
+
+import dataclasses
+import hashlib
+from typing import Any
+
+from diamond.dsl.records import record
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
+from diamond.runtime.data.dataset import CONTENTS_KEY, format_value
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.values import select_names
+
+
+@record
+class DescribedTable(Table):
+    """A table's settings at one site. Its `repr` keys the caches of scans.
+
+    Attributes:
+        columns: The described columns, each with all its missing values as text.
+        digest: The key and the value by which a checkpoint knows the description.
+    """
+
+    columns: tuple[SiteColumn, ...] = ()
+    digest: tuple[str, str] = ("", "")
+
+
+def apply_description(
+    config: Table, description: SiteData, site: int = 0
+) -> DescribedTable:
+    """Returns the settings of a table as a site describes them.
+
+    Raises:
+        DataError: If the description does not fit the settings.
+    """
+    if description.held_out and not isinstance(config.held_out, str):
+        raise DataError(
+            "the description has files for `held_out`, but the scheme holds out a "
+            "share of the rows: remove them"
+        )
+    missing = (*config.missing_values, *map(format_value, description.missing_values))
+    own = _list_settings(description)
+    stated = {x: repr(value) for x, value in own.items()}
+    # Unlike `repr`, this omits defaults, so that a new argument changes no digest.
+    stated["columns"] = repr(sorted(map(format_term, description.columns)))
+    own["digest"] = (
+        f"{CONTENTS_KEY} of site {site}'s description",
+        hashlib.sha256(repr(sorted(stated.items())).encode()).hexdigest(),
+    )
+    own["columns"] = tuple(_add_missing(x, missing) for x in description.columns)
+    own["missing_values"] = missing
+    return DescribedTable(**_list_settings(config) | own)
+
+
+def _list_settings(term: Table | SiteData) -> dict[str, Any]:
+    values = {x.name: getattr(term, x.name) for x in dataclasses.fields(term)}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _add_missing(column: SiteColumn, missing: tuple[str, ...]) -> SiteColumn:
+    """Adds those of the table's missing values that are not codes of the column."""
+    coded = select_names((x for code in column.codes for x in code.own), missing)
+    values = (*column.missing_values, *(x for x in missing if x not in coded))
+    return dataclasses.replace(column, missing_values=(*map(format_value, values),))
+
+
+def get_columns(config: object) -> tuple[SiteColumn, ...]:
+    """Returns the columns that a site has described."""
+    return config.columns if isinstance(config, DescribedTable) else ()
+
+
+def get_digests(config: Table) -> dict[str, str]:
+    """Returns what a description adds to the digests of a table's files."""
+    return dict([config.digest]) if isinstance(config, DescribedTable) else {}
+
+
+def name_own_columns(error: str, description: SiteData) -> str:
+    """Adds the site's own name to each of the study's columns in an error's text."""
+    for column in description.columns:
+        name, own = f"`{column.name}`", f"`{column.own_name}`"
+        if own not in error:
+            error = error.replace(name, f"{name} (here {own})", 1)
+    return error

@@ -1,0 +1,170 @@
+"""Gives random access to text tables (CSV, JSON Lines, libsvm).
+
+Small files are parsed into memory on every start. Large files are split at record
+boundaries and converted to Arrow once, in parallel:
+
+    .diamond/                    cache directory
+      3f2a8c61b0d9e574/          hash of the file's path, size and mtime
+        0-16777201-9c1e.arrow    records in this byte range, read in one dialect
+        51d0a7c2e4b8f063.json    the dialect and the parts, written last
+
+Parts are written atomically, so an interrupted conversion can be resumed.
+"""
+
+import collections
+import contextlib
+import io
+import json
+import os
+from codecs import BOM_UTF8
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pyarrow as pa
+
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.paths import (
+    CACHE_DIR,
+    make_cache_dir,
+    make_cache_key,
+    stat_file,
+)
+from diamond.runtime.failures import as_data_error
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.tables.files import format_1
+from diamond.runtime.tables.files.dialect import (
+    Dialect,
+    Hints,
+    detect_dialect,
+    detect_encoding,
+    read_text,
+)
+from diamond.runtime.tables.files.formats import (
+    ArrowReader,
+    BlockReader,
+    InMemoryReader,
+    read_libsvm_width,
+)
+from diamond.runtime.tables.files.text import (
+    Parser,
+    Part,
+    parse_csv,
+    parse_part,
+    split_records,
+)
+
+# Text up to this many bytes parses in about a second, so it is not cached.
+MAX_UNCACHED_BYTES = 64 * 2**20
+# Approximate bytes of text per Arrow file.
+PART_BYTES = 16 * 2**20
+# Upper bounds on a record batch, the unit in which training reads the table.
+ROWS_PER_BLOCK = 2**16
+VALUES_PER_BLOCK = 2**23
+MAX_INDEX_BYTES = 64 * 2**20
+
+
+def open_text(
+    path: Path, parse: Parser, hints: Hints, cache_root: Path | None, log: LogFn
+) -> tuple[Dialect, list[BlockReader]]:
+    """Returns the dialect of a text file, and a reader for each of its parts.
+
+    Args:
+        path: File to open.
+        parse: Parser of its format.
+        hints: What is known of the dialect.
+        cache_root: Parent of the cache directory. None to parse into memory.
+        log: Receives a message when a conversion starts.
+
+    Raises:
+        DataError: If parsing fails or the cache is not writable.
+    """
+    if hints.rules.guesses_types:
+        parse = format_1.PARSERS.get(parse, parse)
+    if cache_root is None:
+        dialect = _detect(path, parse, hints)
+        data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
+        part = Part(path, dialect, data.removeprefix(BOM_UTF8), dialect.first_line)
+        return dialect, [InMemoryReader(parse_part(parse, part))]
+    # Other settings share the parts if they find the same dialect.
+    identity = f"{path.absolute()}\0{stat_file(path)}"
+    parts_dir = cache_root / CACHE_DIR / make_cache_key(os.fsencode(identity))
+    hint = (
+        "large text files are cached there: free up space, or convert the file to "
+        "Parquet"
+    )
+    with as_data_error(f"{path} cannot be converted in {parts_dir}", hint=hint):
+        make_cache_dir(cache_root)
+        files.make_directory(parts_dir)
+        with files.lock_directory(parts_dir):
+            index = f"{make_cache_key(repr(hints).encode())}.json"
+            with contextlib.suppress(OSError, ValueError, TypeError, pa.ArrowException):
+                text = files.read_regular(parts_dir, index, MAX_INDEX_BYTES)
+                fields, names = parse_json(text)
+                parts = [parts_dir / Path(name).name for name in names]
+                return Dialect(*fields), [ArrowReader(part) for part in parts]
+            dialect = _detect(path, parse, hints)
+            parts = _convert_parts(path, parse, dialect, parts_dir, log)
+            text = json.dumps([dialect, [part.name for part in parts]]).encode()
+            files.write_atomic(parts_dir, index, text)
+            return dialect, [ArrowReader(part) for part in parts]
+
+
+def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
+    if parse is format_1.parse_typed_csv:
+        return format_1.make_dialect(next(read_text(path), b""))
+    encoding = detect_encoding(path, hints.encoding)
+    if parse is parse_csv:
+        return detect_dialect(path, encoding, hints)
+    return Dialect(encoding)
+
+
+def _is_intact(part: Path) -> bool:
+    try:
+        ArrowReader(part)
+    except (FileNotFoundError, pa.ArrowException):
+        return False
+    return True
+
+
+def _convert_parts(
+    path: Path, parse: Parser, dialect: Dialect, parts_dir: Path, log: LogFn
+) -> list[Path]:
+    """Converts any parts that are not cached yet and returns the paths of all parts."""
+    log(
+        f"converting {path.stat().st_size / 1e6:,.0f} MB of {path.name} to Arrow "
+        "(first run only)"
+    )
+    parts: list[Path] = []
+    num_threads = os.cpu_count() or 1
+    pending: collections.deque[Future[None]] = collections.deque()
+    key = make_cache_key(repr((dialect, parse.__name__)).encode())
+
+    def write_part(records: Part, part: Path) -> None:
+        table = parse_part(parse, records)
+        if table.num_columns:
+            files.write_atomic(parts_dir, part.name, _serialize_table(table))
+
+    chunks = read_text(path, dialect.encoding)
+    with ThreadPoolExecutor(num_threads) as pool:
+        for span, records in split_records(path, dialect, chunks, PART_BYTES):
+            parts.append(parts_dir / f"{span.start}-{span.stop}-{key}.arrow")
+            if not _is_intact(parts[-1]):
+                if len(pending) > num_threads:  # bounds the parts held in memory
+                    pending.popleft().result()
+                pending.append(pool.submit(write_part, records, parts[-1]))
+        # Propagate any error from the remaining threads.
+        for future in pending:
+            future.result()
+    return [part for part in parts if part.exists()]
+
+
+def _serialize_table(table: pa.Table) -> bytes:
+    """Serializes a table as an Arrow IPC file with bounded record batches."""
+    # Sparse libsvm vectors are densified when read, so wide ones need smaller blocks.
+    width = max(read_libsvm_width(table.schema), 1)
+    num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // width))
+    data = io.BytesIO()
+    with pa.ipc.new_file(data, table.schema) as writer:
+        writer.write_table(table.combine_chunks(), max_chunksize=num_rows)
+    return data.getvalue()

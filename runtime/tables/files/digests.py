@@ -1,0 +1,43 @@
+"""Recognizes the files of a table again, for caches of scans and for checkpoints."""
+
+import hashlib
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime.data.paths import (
+    load_cached,
+    make_digest_key,
+    stat_file,
+)
+from diamond.runtime.tables.files.source import RowBlock, count_rows, list_paths
+
+# Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
+HASHED_BYTES = 64 * 2**10
+
+
+def load_or_compute(
+    root: Path, blocks: Sequence[RowBlock], settings: object, compute: Callable[[], Any]
+) -> Any:
+    """Caches the JSON-serializable result of a scan, which can take minutes."""
+    versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
+    return load_cached(root, (settings, versions, count_rows(blocks).tolist()), compute)
+
+
+def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
+    """Returns the SHA-256 of each file's size and its first and last bytes.
+
+    This identifies a large file cheaply. Changes in the middle are detected later, by
+    the checksums of the blocks.
+    """
+    digests = {}
+    for path in list_paths(blocks):
+        with path.open("rb") as file:
+            num_bytes = os.fstat(file.fileno()).st_size
+            digest = hashlib.sha256(f"{num_bytes}\0".encode())
+            digest.update(file.read(HASHED_BYTES))
+            file.seek(max(0, num_bytes - HASHED_BYTES))
+            digest.update(file.read(HASHED_BYTES))
+        digests[make_digest_key(path, root)] = digest.hexdigest()
+    return digests

@@ -1,0 +1,273 @@
+"""Reads workbooks and the files of Stata, SPSS and SAS, each whole, into memory.
+
+A cell of these may have two readings, such as a label and its code. A reader gives
+names at first, and numbers once the roles of the columns are known.
+"""
+
+import glob
+import json
+import subprocess
+import sys
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from decimal import Decimal
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diamond.dsl.diagnostics.wording import join_words, shorten
+from diamond.runtime.data.dataset import LogFn, fold_name
+from diamond.runtime.data.paths import find_files
+from diamond.runtime.failures import DataError
+from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.tables.files import foreign_process
+from diamond.runtime.tables.files.cells import TIME, ColumnType
+from diamond.runtime.tables.files.dialect import (
+    MAX_SNIFFED_ROWS,
+    Dialect,
+    Hints,
+    Record,
+    drop_titles,
+)
+from diamond.runtime.tables.files.formats import InMemoryReader
+from diamond.runtime.tables.files.text import Part, check_totals
+from diamond.runtime.tables.values import parse_number
+
+READSTAT_FUNCTIONS = {
+    ".dta": "read_dta",
+    ".sav": "read_sav",
+    ".zsav": "read_sav",
+    ".sas7bdat": "read_sas7bdat",
+    ".xpt": "read_xport",
+}
+ENDINGS = (".xlsx", ".xls", ".ods", *READSTAT_FUNCTIONS)
+CATALOG = ".sas7bcat"  # holds the labels of a `.sas7bdat`
+TYPES = {"date": pa.date32(), "datetime": TIME, "float32": pa.float32()}
+
+
+class ForeignReader(InMemoryReader):
+    """A table of names, with the `numbers` of some columns by their index."""
+
+    def __init__(self, table: pa.Table, numbers: Mapping[int, pa.Array]) -> None:
+        super().__init__(table)
+        self.numbers = numbers
+
+    def use_numbers(
+        self,
+        columns: Collection[str],
+        missing_values: Mapping[str, tuple[str, ...]],
+        log: LogFn,
+    ) -> InMemoryReader:
+        """Reads `columns` as numbers. `missing_values` may list codes or labels."""
+        table = self._table
+        for index, numbers in self.numbers.items():
+            name, names = table.field(index).name, table[index].chunk(0)
+            column = numbers if name in columns else names
+            if missing_values[name]:
+                kind = ColumnType("names", "", missing_values[name])
+                codes = kind.strip(kind.drop_missing_numbers(numbers))
+                is_missing = pc.or_(codes.is_null(), kind.strip(names).is_null())
+                column = column.filter(
+                    pc.if_else(is_missing, None, True),
+                    null_selection_behavior="emit_null",
+                )
+            if name in columns and pa.types.is_dictionary(names.type):
+                _warn_of_labels(name, names.filter(column.is_valid()), log)
+            table = table.set_column(index, name, column)
+        return InMemoryReader(table)
+
+
+def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
+    """Among measurements, a label often marks a gap that the file does not declare."""
+    values = names.unique().drop_null().to_pylist()
+    labels = [shorten(value) for value in values if parse_number(value) is None]
+    if labels and len(values) > 2:
+        log(
+            f"warning: column `{name}` takes the codes of "
+            f"{join_words(labels[:5], 'and')} as numbers: if a label marks a gap, list "
+            "it in `missing_values`"
+        )
+
+
+# A sheet also has the dialect of its cells in CSV, and the number of each row.
+Opened = tuple[ForeignReader, Dialect | None, Sequence[int]]
+
+
+def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
+    """Reads a file with one of `ENDINGS`.
+
+    Raises:
+        ValueError: If the file is unreadable.
+        DataError: If the sheet is in doubt, or the library for the format is missing.
+    """
+    if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
+        return _read_variables(path, function, hints.encoding), None, ()
+    # Without a header, a column is named by its place, so empty ones count.
+    options = {"sheet": hints.sheet, "keeps_gaps": hints.header == 0}
+    sheets = _call_library("python_calamine", path, **options)
+    rows = dict(sheets[_choose_sheet(path, sheets, hints, log)])
+    return _read_sheet(path, rows, hints)
+
+
+def _call_library(library: str, path: Path, **options: object) -> Any:
+    if not find_spec(library):
+        raise DataError(
+            f"{path} needs {library}: run `{format_extra_command('statistics')}`"
+        )
+    request = json.dumps({"path": str(path.absolute()), **options}).encode()
+    command = [sys.executable, "-P", foreign_process.__file__]
+    process = subprocess.run(command, input=request, capture_output=True, check=False)
+    if process.returncode:
+        lines = process.stderr.decode(errors="replace").splitlines()
+        reason = (
+            lines[-1]
+            if lines and process.returncode == 1
+            else "it is damaged or too large"
+        )
+        advice = (
+            "set `encoding`"
+            if "codec" in reason or "encoding" in reason
+            else "save it again"
+        )
+        raise ValueError(f"{reason}; {advice}")
+    return json.loads(process.stdout)
+
+
+def _make_array(values: Sequence[Any]) -> pa.Array:
+    """Makes whole numbers integers, whose names are the same in every format."""
+    array = pa.array(values, from_pandas=True)
+    if pa.types.is_floating(array.type):
+        whole = array.cast(pa.int64(), safe=False)
+        return whole if whole.cast(array.type, safe=False).equals(array) else array
+    return array
+
+
+def _format_cell(cell: Any) -> str:
+    """Writes a value as a spreadsheet does in CSV, but with all its digits."""
+    if isinstance(cell, bool):
+        return str(cell).upper()
+    return cell if isinstance(cell, str) else repr(cell).removesuffix(".0")
+
+
+def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignReader:
+    catalog = _find_catalog(path) if function == "read_sas7bdat" else None
+    variables = _call_library(
+        "pyreadstat", path, function=function, encoding=encoding, catalog=catalog
+    )
+    columns, numbers = {}, {}
+    for index, (name, kind, values, labels) in enumerate(variables):
+        column = (
+            pa.array(values).cast(TYPES[kind]) if kind in TYPES else _make_array(values)
+        )
+        # Among numbers, a letter is the code of a missing value.
+        labels = {
+            code: label.strip()
+            for code, label in labels
+            if isinstance(code, str) == (kind == "str") and code is not None
+        }
+        if labels and not labels.keys().isdisjoint(values):
+            numbers[index], column = column, _apply_labels(values, labels)
+        columns[name] = column
+    return ForeignReader(pa.table(columns), numbers)
+
+
+def _find_catalog(path: Path) -> str | None:
+    for name in (path.stem + CATALOG, "formats" + CATALOG):
+        if path.with_name(name).exists():
+            return str(find_files(path.parent, glob.escape(name))[0].absolute())
+    return None
+
+
+def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
+    """Returns the labels, ordered by their codes. No two codes get the same name."""
+    given = {*values, *labels} - {None}
+    codes = sorted(code for code in given if code == code)  # not NaN
+    names = {code: labels.get(code) or _format_cell(code) for code in codes}
+    counts = Counter(names.values())
+    levels = [
+        name if counts[name] == 1 else f"{name} ({_format_cell(code)})"
+        for code, name in names.items()
+    ]
+    positions = {code: index for index, code in enumerate(codes)}
+    indices = pa.array(map(positions.get, values), pa.int32())
+    return pa.DictionaryArray.from_arrays(indices, levels, ordered=True)
+
+
+def _choose_sheet(
+    path: Path, sheets: Mapping[str, Any], hints: Hints, log: LogFn
+) -> str:
+    if not sheets:
+        raise DataError(f"{path} has no rows")
+    names, counts, too_large = set(map(fold_name, hints.names)), {}, []
+    for sheet, rows in sheets.items():
+        if isinstance(rows, str):
+            too_large.append(f"{path}: the sheet `{shorten(sheet)}` {rows}")
+        else:
+            top = (row for number, row in rows if number <= MAX_SNIFFED_ROWS)
+            headers = ({fold_name(str(x)) for x in row} for row in top)
+            counts[sheet] = max((len(names & x) for x in headers), default=0)
+    if hints.sheet is not None and hints.sheet in counts:
+        return hints.sheet
+    # A sheet that cannot be read may be the one with the columns, unless another is.
+    if too_large and not (names and len(names) in counts.values()):
+        raise DataError(
+            f"{too_large[0]}, which is too large: delete the stray cells beyond its "
+            "table" + (", or set `sheet` to another" if len(sheets) > 1 else "")
+        )
+    for problem in too_large:
+        log(f"warning: {problem}, and is too large to search for the columns")
+    best, *equals = (x for x in counts if counts[x] == max(counts.values()))
+    # `predict` has no log in which to tell of a choice.
+    if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):
+        advice = "set `sheet` to one of them" if hints.is_binding else "save one alone"
+        raise DataError(
+            f"{path} has the sheets {join_words(map(shorten, sheets), 'and')}: {advice}"
+        )
+    if hints.sheet or len(sheets) > 1:
+        log(f"{path}: reading only the sheet `{shorten(best)}`")
+    return best
+
+
+def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> Opened:
+    """Finds the table among a sheet's rows, which are keyed by their numbers."""
+    records = [Record(n, n, [*map(_format_cell, row)]) for n, row in rows.items()]
+    records = [record for record in records if any(map(str.strip, record.cells))]
+    line = hints.header if hints.is_binding or hints.header == 0 else None
+    top = records[: MAX_SNIFFED_ROWS + (line or 0)]
+    if not (top := drop_titles(top, set(map(fold_name, hints.names)), line)):
+        raise DataError(f"{path} has no column names: set `header` to their row")
+    header = top[0]
+    if line == 0:
+        header = Record(0, 0, [f"c{index + 1}" for index in range(len(header.cells))])
+    body = [
+        x
+        for x in records
+        if x.first_line > header.first_line and x.cells != header.cells
+    ]
+    names = tuple(unicodedata.normalize("NFC", name.strip()) for name in header.cells)
+    dialect = Dialect("utf-8", ",", header.first_line, "double", names)
+    columns = [pa.array(x.cells[i] for x in body) for i in range(len(names))]
+    # One line for each row, so that the error names the row.
+    text = "\n".join(repr(rows.get(n + 1)) for n in range(max(rows))).encode()
+    check_totals(Part(path, dialect, text, 1), pa.table(columns, names=names))
+    numbers = {}
+    for index in range(len(names)):
+        cells = [rows[record.first_line][index] for record in body]
+        if all(cell == "" or type(cell) in (int, float) for cell in cells):
+            columns[index] = _make_array([None if x == "" else float(x) for x in cells])
+        else:
+            numbers[index] = pa.array(map(_format_without_mark, cells))
+    table = pa.table(columns, names=names)
+    return ForeignReader(table, numbers), dialect, [x.first_line for x in body]
+
+
+def _format_without_mark(cell: Any) -> str:
+    """Writes 1.234 as `1234e-3`, which holds whatever decimal mark nearby text has."""
+    if not isinstance(cell, float) or cell.is_integer():
+        return _format_cell(cell)
+    is_negative, digits, exponent = Decimal(repr(cell)).as_tuple()
+    return f"{'-' * is_negative}{''.join(map(str, digits))}e{exponent}"

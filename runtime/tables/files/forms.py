@@ -1,0 +1,176 @@
+"""Chooses the form in which a column's text is parsed, such as its decimal mark."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import FORMS, ColumnType, is_text, may_contain
+from diamond.runtime.tables.files.columns import TEXT_ADVICE
+from diamond.runtime.tables.files.source import RowBlock, map_in_threads
+
+SETTINGS = {"numbers": "decimal", "times": "dates"}
+# Each is a way out of a value that does not fit its column.
+ADVICE = {
+    "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
+    "target": "use `cross_entropy` for classes (by sums, `logistic`; for `describe`, "
+    "`target_type = names`)",
+    "time": "write times as in `2024-03-31 14:30`",
+    **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
+    "event": "set `event_class` to the word that marks the event in this file",
+    "range": 'use `among` for names, and bounds such as "2024-03-31" for dates',
+    "new": "write it as in training",
+}
+
+
+class Evidence(NamedTuple):
+    """What the text of a column says about its form.
+
+    Attributes:
+        misfits: For each form that does not fit, the block, row and text of a value.
+        ambiguous: The same for a value that differs between the forms.
+    """
+
+    misfits: dict[str, tuple[RowBlock, int, str]]
+    ambiguous: tuple[RowBlock, int, str] | None = None
+
+
+def examine_column(
+    blocks: Sequence[RowBlock], name: str, kind: str, config: Table
+) -> Evidence:
+    """Parses the text of a column in both forms of a kind."""
+    misfits: dict[str, tuple[RowBlock, int, str]] = {}
+
+    def examine(block: RowBlock) -> Evidence:
+        texts, own = block.read_column(name), {}
+        parsed: list[pa.ChunkedArray] = []
+        for form in FORMS[kind]:
+            is_same = kind == "numbers" and parsed and not may_contain(texts, b".,")
+            if form in misfits or is_same:
+                continue
+            column_type = ColumnType(kind, form, config.missing_values)
+            # The first rows mostly rule a form out, which saves parsing the rest.
+            for sample in (texts[:100], texts):
+                values = column_type.convert(sample)
+                if values.null_count:
+                    is_given = column_type.strip(sample).is_valid()
+                    row = pc.index(pc.and_(values.is_null(), is_given), True).as_py()
+                    if row >= 0:
+                        own[form] = (block, row, texts[row].as_py().strip())
+                        break
+            else:
+                parsed.append(values)
+        row = pc.index(pc.not_equal(*parsed), True).as_py() if len(parsed) == 2 else -1
+        return Evidence(own, (block, row, texts[row].as_py()) if row >= 0 else None)
+
+    ambiguous = None
+    with_text = [block for block in blocks if is_text(block.file.find_type(name))]
+    apply = map_in_threads if len(with_text) > 1 else map
+    for found in apply(examine, with_text):
+        misfits |= found.misfits | misfits
+        ambiguous = ambiguous or found.ambiguous
+    return Evidence(misfits, ambiguous)
+
+
+def list_decided(evidence: Iterable[Evidence]) -> set[str]:
+    """Returns the forms that are the only one to fit some column."""
+    misfits = [set(each.misfits) for each in evidence if len(each.misfits) == 1]
+    pairs = [set(forms) for forms in FORMS.values()]
+    return {form for m in misfits for pair in pairs if m < pair for form in pair - m}
+
+
+def choose_form(
+    name: str,
+    kind: str,
+    use: str,
+    evidence: Evidence,
+    likely: set[str],
+    setting: str | None = None,
+) -> str | None:
+    """Returns the form of a column, or None if all forms give the same values."""
+    misfits, ambiguous = evidence
+    forms = [form for form in FORMS[kind] if setting in (None, form)]
+    fitting = [form for form in forms if form not in misfits]
+    if not fitting:
+        # Blame the form that fits for longest, since it is probably the intended one.
+        block, row, text = max(
+            (misfits[form] for form in forms),
+            key=lambda m: (m[0].is_held_out, m[0].file.path, m[0].first_row + m[1]),
+        )
+        cell = ColumnType(kind).strip(pa.chunked_array([[text]]))
+        subject = f"the target `{name}`" if use == "target" else f"column `{name}`"
+        if any(not ColumnType(kind, f).convert(cell).null_count for f in FORMS[kind]):
+            source = f"`{SETTINGS[kind]}` says" if setting else "its other values"
+            raise DataError(
+                f"{block.locate(row)}: {subject} has `{shorten(text)}`, which is "
+                f"written otherwise than {source}: write all {kind} in one way"
+            )
+        raise DataError(
+            f"{block.locate(row)}: {subject} contains text, `{shorten(text)}`, "
+            f"expected {kind}: correct or delete it, list it in `missing_values`, or "
+            + ADVICE[use]
+        )
+    if len(fitting) == 1:
+        return fitting[0]
+    if ambiguous is None:
+        return None
+    block, row, text = ambiguous
+    is_point = kind == "numbers" and "," not in text
+    # Points set off thousands only where commas are decimal, and do not separate.
+    if is_point and not (block.file.dialect and block.file.dialect.separator == ";"):
+        likely = likely or {"point"}
+    if len(likely) == 1:
+        return min(likely)
+    choices = (f"`{SETTINGS[kind]} = {form}`" for form in FORMS[kind])
+    advice = f"set {' or '.join(choices)}"
+    if use == "new":
+        advice = "write it without a mark for thousands, or with another decimal place"
+    raise DataError(
+        f"{block.locate(row)}: `{shorten(text)}` in column `{name}` can be read in two "
+        f"ways: {advice}"
+    )
+
+
+def refuse_close_calls(
+    blocks: Sequence[RowBlock], ranges: Mapping[str, ColumnType], config: Table
+) -> None:
+    """Refuses a column in which a single row could decide what other rows mean.
+
+    One `1,5` makes every `1,234` of its column a fraction. A private run cannot hide a
+    row that changes all others, so it departs from a kind's first form only if the
+    scheme says so, or if two rows need the second. Two tables that differ in one row,
+    and that it both accepts, then have the same values in all other rows.
+
+    Args:
+        blocks: All rows of the table, also those that `where` leaves out.
+        ranges: How `within` reads its columns, which may otherwise be names.
+        config: The table's settings.
+
+    Raises:
+        DataError: If there is such a column.
+    """
+    for name, chosen in {**blocks[0].file.types, **ranges}.items():
+        first = FORMS.get(chosen.kind, ("",))[0]
+        if chosen.form == first or getattr(config, SETTINGS[chosen.kind]):
+            continue
+        num_deciding, ambiguous = 0, None
+        for block in blocks:
+            if not is_text(block.file.find_type(name)):
+                continue
+            texts = block.retype({}).read_column(name)
+            own = chosen.convert(texts)
+            usual = chosen._replace(form=first).convert(texts)
+            deciding = pc.and_(own.is_valid(), usual.is_null())
+            num_deciding += pc.sum(deciding, min_count=0).as_py()
+            if (row := pc.index(pc.not_equal(own, usual), True).as_py()) >= 0:
+                ambiguous = ambiguous or (block.locate(row), texts[row].as_py())
+        if ambiguous and num_deciding < 2:
+            raise DataError(
+                f"{ambiguous[0]}: `{shorten(ambiguous[1])}` in column `{name}` can be "
+                "read in two ways, and under `privacy` no single row may decide that: "
+                f"set `{SETTINGS[chosen.kind]} = {chosen.form}` or `{first}`"
+            )

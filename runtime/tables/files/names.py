@@ -1,0 +1,77 @@
+"""Gives the columns of each file the names that the scheme has for them."""
+
+import collections
+from collections.abc import Collection, Sequence
+
+from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
+from diamond.dsl.vocabulary.site_data import SiteColumn
+from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.columns import (
+    MAX_LISTED_COLUMNS,
+    classify_type,
+    list_files,
+)
+from diamond.runtime.tables.files.source import RowBlock, TableFile
+
+
+def unify_names(
+    blocks: list[RowBlock], names: Sequence[str], described: Collection[SiteColumn]
+) -> list[RowBlock]:
+    """Spells each column as `names` or the first file does, whatever its case.
+
+    Raises:
+        DataError: If a file lacks a column that a site has `described`.
+    """
+    spellings = {fold_name(x): x for x in (*(x.name for x in described), *names)}
+    terms = {spellings[fold_name(term.name)]: term for term in described}
+    taken, files = set(map(fold_name, terms)), {}
+    for file in list_files(blocks):
+        own = file.reader.schema.names
+        counts = collections.Counter(map(fold_name, own))
+        renamed, aliases = _match_described(file, terms), {}
+        for name in own:
+            if name in renamed:
+                aliases[renamed[name]] = name
+            elif (folded := fold_name(name)) in taken:
+                continue  # The study means another column by this name.
+            elif counts[folded] == 1:  # `x` beside `X` are two
+                aliases[spellings.setdefault(folded, name)] = name
+            else:
+                aliases[name] = name
+        constants = {
+            renamed.get(name, name): value
+            for name, value in file.constants.items()
+            if name in renamed or fold_name(name) not in taken
+        }
+        files[id(file)] = file._replace(
+            aliases=aliases, constants=constants, described=terms
+        )
+    return [block._replace(file=files[id(block.file)]) for block in blocks]
+
+
+def _match_described(file: TableFile, terms: dict[str, SiteColumn]) -> dict[str, str]:
+    """Maps the file's spelling of each described column to the study's name."""
+    renamed, names = dict[str, str](), list(dict.fromkeys(file.names))
+    for name, term in terms.items():
+        own = term.own_name
+        alike = [x for x in names if fold_name(x) == fold_name(own)]
+        if own not in names and len(alike) != 1:
+            listing = join_words(map(shorten, names[:MAX_LISTED_COLUMNS]), "and")
+            raise DataError(
+                f"{file.path} has no column `{own}`, which the description gives for "
+                f"`{name}`: {did_you_mean(own, names) or f'it begins with {listing}'}"
+            )
+        own = own if own in names else alike[0]
+        if renamed.setdefault(own, name) != name:
+            raise DataError(
+                f"{file.path}: the description gives `{own}` for both `{renamed[own]}` "
+                f"and `{name}`: keep one"
+            )
+        is_plain = classify_type(file.find_type(own)) in ("numbers", "text")
+        if (term.codes or term.changes_unit) and not is_plain:
+            raise DataError(
+                f"{file.path}: column `{own}` has type {file.find_type(own)}, which "
+                "takes no codes or unit: remove them from the description"
+            )
+    return renamed

@@ -1,0 +1,53 @@
+"""Reads row blocks for learning by sums: in float64, and in pieces that fit a cache.
+
+Spark writes row groups of 128 MB. Decoding, converting and checking one as a whole
+would go through memory several times, and hold several copies.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from diamond.runtime.failures import as_data_error
+from diamond.runtime.tables.files.formats import InMemoryReader, ParquetReader
+from diamond.runtime.tables.files.source import READ_ERRORS, RowBlock
+
+PIECE_VALUES = 2**19
+
+
+def make_exact(blocks: Sequence[RowBlock]) -> list[RowBlock]:
+    """Returns the same blocks, whose numbers are read in float64."""
+    files = {id(block.file): block.file._replace(is_exact=True) for block in blocks}
+    return [block._replace(file=files[id(block.file)]) for block in blocks]
+
+
+def iter_pieces(
+    block: RowBlock, columns: Sequence[str], width: int
+) -> Iterator[tuple[RowBlock, slice]]:
+    """Yields a block as smaller ones, each with its rows in the block.
+
+    Args:
+        block: It is yielded whole unless it is exact.
+        columns: All that will be read from the pieces.
+        width: The numbers in a row, which decides the size of a piece.
+    """
+    file, size = block.file, max(PIECE_VALUES // max(width, 1), 1)
+    stored = list(file.find_stored(columns).values())
+    if not file.is_exact or not stored or block.num_rows <= size:
+        yield block, slice(0, block.num_rows)
+        return
+    start, offset, first_row = 0, 0, block.first_row
+    with as_data_error(f"{file.path} cannot be read", READ_ERRORS):
+        if isinstance(file.reader, ParquetReader):
+            tables = file.reader.iter_pieces(block.position, stored, size)
+        else:
+            whole = file.reader.read(block.position, stored)
+            tables = (whole.slice(i, size) for i in range(0, len(whole), size))
+        for table in tables:
+            own = file._replace(
+                reader=InMemoryReader(table), first_row=first_row + offset
+            )
+            piece = block._replace(file=own, position=0, num_rows=len(table))
+            if block.kept is not None:
+                piece = piece.keep(block.kept.slice(offset, len(table)))
+            if piece.num_rows:
+                yield piece, slice(start, start + piece.num_rows)
+            start, offset = start + piece.num_rows, offset + len(table)

@@ -1,0 +1,318 @@
+"""Decides once, for all files of a table, how its columns are read.
+
+A column's role gives its kind: inputs and weights are numbers, and categories, groups
+and keys are names. The values of all files then decide the form, such as the decimal
+mark. The resulting `Reading` is saved with the run, and `predict` starts from it.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diamond.dsl.diagnostics.wording import did_you_mean, shorten
+from diamond.dsl.vocabulary.base.arguments import is_listed
+from diamond.dsl.vocabulary.cohort import Within
+from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.description import get_columns
+from diamond.runtime.tables.files.cells import FORMS, ColumnType, is_text
+from diamond.runtime.tables.files.columns import (
+    choose_labels,
+    classify_type,
+    list_columns,
+    list_files,
+    match_columns,
+    require_columns,
+)
+from diamond.runtime.tables.files.dialect import Hints
+from diamond.runtime.tables.files.digests import load_or_compute
+from diamond.runtime.tables.files.forms import (
+    ADVICE,
+    SETTINGS,
+    choose_form,
+    examine_column,
+    list_decided,
+)
+from diamond.runtime.tables.files.names import unify_names
+from diamond.runtime.tables.files.source import (
+    RowBlock,
+    open_blocks,
+)
+from diamond.runtime.tables.rows.layout import is_unnamed, list_roles, may_have_classes
+from diamond.runtime.tables.wildcards import select_columns
+
+CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a class
+
+
+class Reading(NamedTuple):
+    """The decision on a table. It is saved as JSON, under these names.
+
+    Attributes:
+        dialects: Encoding, separator, header line and quotes of the text files, once
+            for each way in which they are written.
+        kinds: `ColumnType.kind` of each column in use.
+        forms: The form of each column whose values depend on it.
+        is_described: Whether a site described the table. Saved only if so.
+    """
+
+    dialects: Sequence[Sequence[Any]] = ()
+    kinds: Mapping[str, str] = {}
+    forms: Mapping[str, str] = {}
+    is_described: bool = False
+
+
+def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Reading]:
+    """Opens the files of a table, as blocks that give each column in its type.
+
+    Raises:
+        DataError: If a file is unreadable, or a value is invalid or ambiguous.
+    """
+    root, loss, log = options.root, options.loss, options.log
+    roles = list_roles(config) | ({"target": config.target} if config.target else {})
+    if config.key is not None:
+        roles["key"] = config.key
+    tested = [condition.column for condition in config.where]
+    named = (*tested, *roles.values(), *config.inputs, *config.categories)
+    spelled = [name for name in named if "*" not in name]
+    hints = _make_hints(config, spelled)._replace(rules=options.rules.narrow(config))
+    blocks = open_blocks(root, config.files, log, hints)
+    if not blocks:
+        raise DataError(f"the files of `{config.files}` have no rows")
+    if isinstance(config.held_out, str) and config.key is None:
+        held_out = open_blocks(root, config.held_out, log, hints, is_held_out=True)
+        paths = {block.file.path for block in blocks}
+        if overlap := paths.intersection(block.file.path for block in held_out):
+            raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
+        blocks += held_out
+    if hints.rules.guesses_types:
+        if get_columns(config):
+            raise DataError("this run is too old for --site-data: start another")
+        require_columns(blocks, select_columns(named, list_columns(blocks)))
+        return blocks, Reading()
+    blocks = unify_names(blocks, spelled, get_columns(config))
+    columns = list_columns(blocks)
+    if config.key is None:  # else other parties may have these columns
+        for name in tested:
+            if (match := match_columns([name], columns, "where")[0]) != name:
+                raise DataError(f"`where` names `{name}`: write it as `{match}`")
+        for role, name in roles.items():
+            match_columns([name], columns, role)
+    names = select_columns(config.categories, columns)
+    others = [n for n in columns if n not in roles.values() and not is_unnamed(n)]
+    inputs = (
+        select_columns(config.inputs, columns) if is_listed(config.inputs) else others
+    )
+    inputs = [name for name in inputs if name != config.key and not config.text]
+    # Later roles take precedence. A name can be made from a number, but not vice versa.
+    uses = dict.fromkeys(tested, "name") | _list_ranges(config)
+    uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
+    uses |= {name: "input" for name in inputs if name not in names}
+    coded = () if isinstance(config.event_class, str) else ("event",)
+    for role in ("text", *coded, "offset", "exposure", "weight", "time", "target"):
+        if role in roles:
+            uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
+    require_columns(blocks, uses)
+    for name in sorted(blocks[0].file.described.keys() - uses):
+        log(f"warning: the description has `{name}`, which the scheme does not use")
+    blocks = choose_labels(blocks, uses, config, may_have_classes(loss), log)
+
+    def decide() -> Reading:
+        return _decide(blocks, uses, config, may_have_classes(loss))
+
+    if any(block.file.is_converted for block in blocks):
+        settings = replace(config, batch=1), loss, uses, Reading._fields
+        reading = Reading(*load_or_compute(root, blocks, settings, decide))
+    else:
+        reading = decide()
+    return _apply(blocks, reading, config), reading
+
+
+def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType]:
+    """Returns how `within` reads its columns, even those that are categories too."""
+    types, uses = blocks[0].file.types, _list_ranges(config)
+    if names := {name: x for name, x in uses.items() if types[name].kind not in FORMS}:
+        raw = _apply(blocks, Reading(), config)
+        typed = _apply(raw, _decide(raw, names, config, False), config)
+        types = {**types, **typed[0].file.types}
+    return {name: types[name] for name in uses}
+
+
+def _list_ranges(config: Table) -> dict[str, str]:
+    return {
+        each.column: "time"
+        if isinstance(each.minimum or each.maximum, str)
+        else "range"
+        for each in config.where
+        if isinstance(each, Within)
+    }
+
+
+def open_new_rows(
+    config: Table,
+    root: Path,
+    pattern: str,
+    numbers: Sequence[str],
+    names: Sequence[str],
+    saved: Reading,
+) -> tuple[list[RowBlock], list[RowBlock]]:
+    """Opens rows for inference, where `saved` settles what their files leave open.
+
+    Returns:
+        The blocks with `numbers` converted, and the same blocks with text as written.
+    """
+    names = [config.text] if config.text else names
+    used = [*numbers, *names]
+    folded = set(map(fold_name, used))
+    described = [x for x in get_columns(config) if fold_name(x.name) in folded]
+    hints = _make_hints(config, used)._replace(is_binding=False)
+    encodings = [each[0] for each in saved.dialects if not each[0].startswith("utf")]
+    hints = hints._replace(encoding=hints.encoding or next(iter(encodings), None))
+    blocks = unify_names(open_blocks(root, pattern, hints=hints), used, described)
+    if not blocks:
+        raise DataError(f"{root / pattern} has no rows")
+    columns = list_columns(blocks)
+    for name in used:
+        if name not in columns:
+            suggestion = did_you_mean(name, columns)
+            raise DataError(
+                f"{blocks[0].file.path} has no column `{name}`, which the model was "
+                "trained on" + (f": {suggestion}" if suggestion else "")
+            )
+    require_columns(blocks, used)
+    kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
+    blocks = choose_labels(blocks, kinds, config, has_classes=False)
+    evidence = {
+        name: examine_column(blocks, name, "numbers", config) for name in numbers
+    }
+    # Another separator suggests another country, where `1,234` means something else.
+    separators = {each[1] for each in saved.dialects}
+    is_alike = all(each[1] in separators for each in _list_dialects(blocks))
+    known = {*saved.forms.values()} & {*FORMS["numbers"]} if is_alike else set()
+    known |= list_decided(evidence.values())
+    forms = {}
+    for name in numbers:
+        default = config.decimal or (saved.forms.get(name) if is_alike else None)
+        marks = {default} if default else known
+        ambiguous = evidence[name].ambiguous
+        if not saved.kinds and ambiguous and "," not in ambiguous[2]:
+            marks = marks or {"point"}  # the only mark in format 1
+        if form := choose_form(name, "numbers", "new", evidence[name], marks):
+            forms[name] = form
+    return _apply(blocks, Reading((), kinds, forms), config), blocks
+
+
+def _make_hints(config: Table, names: Iterable[str]) -> Hints:
+    separator = "\t" if config.separator == "tab" else config.separator
+    if separator is not None and (len(separator.encode()) != 1 or separator in '"\r\n'):
+        raise DataError(
+            f'`{separator}` cannot be a `separator`: write one character, such as ";", '
+            'or "tab"'
+        )
+    dialect = config.encoding, separator, config.header, config.quotes
+    own = {fold_name(column.name): column.own_name for column in get_columns(config)}
+    in_file = tuple(own.get(fold_name(name), name) for name in names)
+    text = config.text and own.get(fold_name(config.text), config.text)
+    return Hints(*dialect, in_file, text=text, sheet=config.sheet)
+
+
+def _apply(blocks: list[RowBlock], reading: Reading, config: Table) -> list[RowBlock]:
+    first = blocks[0].file
+    for name, term in first.described.items():
+        if term.changes_unit and reading.kinds.get(name, "numbers") != "numbers":
+            raise DataError(
+                f"{first.path}: the description gives `{name}` a unit, but the scheme "
+                "does not read it as numbers: give it `codes` instead"
+            )
+    types = {
+        name: ColumnType(
+            kind,
+            reading.forms.get(name, FORMS.get(kind, ("",))[0]),
+            first.list_missing(name, config.missing_values),
+        )
+        for name, kind in reading.kinds.items()
+    }
+    files = {id(file): file._replace(types=types) for file in list_files(blocks)}
+    return [block._replace(file=files[id(block.file)]) for block in blocks]
+
+
+def _list_dialects(blocks: Sequence[RowBlock]) -> list[tuple[Any, ...]]:
+    dialects = (block.file.dialect for block in blocks)
+    return list(dict.fromkeys(tuple(dialect[:4]) for dialect in dialects if dialect))
+
+
+def _decide(
+    blocks: list[RowBlock], uses: Mapping[str, str], config: Table, has_classes: bool
+) -> Reading:
+    kinds, evidence = {}, {}
+    files = list_files(blocks)
+    for name, use in uses.items():
+        stored = {classify_type(file.find_type(name)) for file in files}
+        if use in ("name", "text"):
+            types = (file.find_type(name, in_file=True) for file in files)
+            is_typed = any(not (is_text(each) or each == pa.null()) for each in types)
+            kinds[name] = use if use == "text" else "values" if is_typed else "names"
+            continue
+        may_name = use == "target" and has_classes and config.target_type != "numbers"
+        if may_name and (
+            config.target_type or any(_has_labels(b, name) for b in blocks)
+        ):
+            kinds[name] = "names"
+            continue
+        kinds[name] = "numbers"
+        evidence[name] = examine_column(
+            blocks if "text" in stored else (), name, "numbers", config
+        )
+        is_numeric = len(evidence[name].misfits) < 2
+        if use == "time" and not (is_numeric and "times" not in stored):
+            times = examine_column(blocks, name, "times", config)
+            rows = [misfit[1] for misfit in evidence[name].misfits.values()]
+            if len(times.misfits) < 2 or not max(rows, default=0):
+                kinds[name], evidence[name] = "times", times
+            if len(times.misfits) < 2:
+                _refuse_clocks_among_dates(blocks, name)
+        if may_name and not is_numeric:
+            kinds[name] = "names"
+            del evidence[name]
+    forms, decided = {}, list_decided(evidence.values())
+    for name, found in evidence.items():
+        kind, use = kinds[name], uses[name]
+        setting, likely = getattr(config, SETTINGS[kind]), decided & {*FORMS[kind]}
+        if form := choose_form(name, kind, use, found, likely, setting):
+            forms[name] = form
+    return Reading(_list_dialects(blocks), kinds, forms, bool(get_columns(config)))
+
+
+def _has_labels(block: RowBlock, name: str) -> bool:
+    """Returns whether a target is text by its type, or has codes such as `01`."""
+    if not is_text(block.file.find_type(name)):
+        return False
+    if not block.file.is_csv:
+        return True
+    is_code = pc.match_substring_regex(block.read_column(name).unique(), CODE)
+    return bool(pc.any(is_code).as_py())
+
+
+def _refuse_clocks_among_dates(blocks: Sequence[RowBlock], name: str) -> None:
+    """Refuses `14:30` beside dates, where it would count as the oldest time."""
+    clock, has_dates = None, False
+    for block in blocks:
+        if not is_text(dtype := block.file.find_type(name)):
+            has_dates |= pa.types.is_timestamp(dtype) or pa.types.is_date(dtype)
+            continue
+        texts = ColumnType("times").strip(block.read_column(name))
+        is_clock = pc.match_substring_regex(texts, r"^\d\d?:")
+        has_dates |= bool(pc.any(pc.invert(is_clock)).as_py())
+        if not clock and (row := pc.index(is_clock, True).as_py()) >= 0:
+            clock = block, row, texts[row].as_py()
+    if clock and has_dates:
+        block, row, text = clock
+        raise DataError(
+            f"{block.locate(row)}: column `{name}` has `{shorten(text)}`, a time of "
+            f"day, among dates: {ADVICE['time']}"
+        )

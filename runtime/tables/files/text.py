@@ -1,0 +1,325 @@
+"""Parses the text formats: CSV, JSON Lines and libsvm.
+
+Each parser takes complete records in UTF-8. CSV gives text only, because a column's
+type is decided for all files together, in `reading`.
+"""
+
+import codecs
+import contextlib
+import io
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv
+import pyarrow.json
+
+from diamond.dsl.diagnostics.wording import format_count, shorten
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, repeat
+from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
+
+MAX_ROW_BYTES = 64 * 2**20
+MAX_SUMMARY_ROWS = 3  # totals may be followed by a mean or a note
+TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt):?", re.IGNORECASE)
+NUMBER = re.compile(r" *-?\d+([.,]\d+)?\s*")
+QUOTE_ADVICE = "close it, or set `quotes = none` if quotation marks are ordinary text"
+
+
+class Part(NamedTuple):
+    """Consecutive records of a file, in UTF-8, with the line of the first."""
+
+    path: Path
+    dialect: Dialect
+    data: bytes
+    first_line: int
+
+    def make_error(self, offset: int, problem: str) -> DataError:
+        """Returns an error that names the line of a byte in `data`."""
+        line = self.first_line + count_lines(self.data[: max(offset, 0)])
+        return DataError(f"{self.path}, line {line:,}: {problem}")
+
+
+Parser = Callable[[Part], pa.Table]
+
+
+def count_lines(data: bytes) -> int:
+    """Counts line ends of any system."""
+    num_returns = data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0
+    return data.count(b"\n") + num_returns
+
+
+def split_records(
+    path: Path, dialect: Dialect, chunks: Iterable[bytes], part_bytes: int
+) -> Iterator[tuple[range, Part]]:
+    """Yields parts of about `part_bytes`, each with its range in the text.
+
+    Raises:
+        DataError: If a row exceeds `MAX_ROW_BYTES`.
+    """
+    buffer, start, line, limit = bytearray(), 0, dialect.first_line, part_bytes
+
+    def cut(size: int) -> Part:
+        data = bytes(buffer[0 if start else dialect.start : size])
+        return Part(path, dialect, data.removeprefix(codecs.BOM_UTF8), line)
+
+    for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= limit:
+            part = cut(limit)
+            if end := _find_last_record_end(part):
+                size = limit - len(part.data) + end
+                yield range(start, start + size), cut(size)
+                del buffer[:size]
+                line += count_lines(part.data[:end])
+                start, limit = start + size, part_bytes
+            elif limit < MAX_ROW_BYTES:
+                limit += part_bytes
+            else:
+                problem = f"a row is longer than {MAX_ROW_BYTES // 2**20} MiB"
+                advice = f"shorten it, or if a quote is open, {QUOTE_ADVICE}"
+                raise part.make_error(0, f"{problem}: {advice}")
+    if buffer:
+        yield range(start, start + len(buffer)), cut(len(buffer))
+
+
+def _has_quotes(part: Part) -> bool:
+    return part.dialect.quotes != "none" and b'"' in part.data
+
+
+def _match_text(dialect: Dialect, stops: str = "") -> str:
+    """Returns a regular expression for text in which every quote closes."""
+    value = match_value(dialect.separator, dialect.quotes)
+    inside = rf"[^{re.escape(dialect.separator)}\r\n]"
+    padded = rf"(?<={re.escape(dialect.separator)} )(?:{value})|"
+    padded = padded if dialect.is_padded else ""
+    return repeat(rf'[^"{stops}]++|{padded}(?<={inside})"|{value}')
+
+
+def _find_last_record_end(part: Part) -> int:
+    newline = "\n" if b"\n" in part.data else "\r"
+    if not _has_quotes(part):
+        return part.data.rfind(newline.encode()) + 1
+    records = repeat(_match_text(part.dialect, newline) + newline)
+    match = re.match(records.encode(), part.data)
+    assert match is not None
+    return match.end()
+
+
+def parse_csv(part: Part) -> pa.Table:
+    """Parses rows of text. Blank rows and repeated headers are dropped.
+
+    Raises:
+        DataError: For an open quote, a row of another length or a row of totals.
+    """
+    dialect, data = part.dialect, part.data
+    if not dialect.columns or not data.strip():
+        return pa.table({})
+    separator = dialect.separator.encode()
+    if _has_quotes(part):
+        match = re.match(_match_text(dialect).encode(), data)
+        if match and match.end() < len(data):
+            problem = "a quote does not close, or the file is truncated"
+            raise part.make_error(match.end(), f"{problem}: {QUOTE_ADVICE}")
+        if dialect.is_padded:
+            data = data.replace(separator + b' "', separator + b'"')
+    uneven = []
+
+    def skip_blank(row: Any) -> str:
+        if not row.text.replace(dialect.separator, "").strip(" \t\x1a"):
+            return "skip"
+        uneven.append(row)
+        return "error"
+
+    names = [str(index) for index in range(len(dialect.columns))]
+    try:
+        table = pyarrow.csv.read_csv(
+            pa.BufferReader(data),
+            pyarrow.csv.ReadOptions(
+                use_threads=False, block_size=len(data) + 1, column_names=names
+            ),
+            pyarrow.csv.ParseOptions(
+                delimiter=dialect.separator,
+                quote_char=dialect.quotes != "none" and '"',
+                escape_char=dialect.quotes == "backslash" and "\\",
+                newlines_in_values=True,
+                ignore_empty_lines=dialect.separator != UNSPLIT,
+                invalid_row_handler=skip_blank,
+            ),
+            pyarrow.csv.ConvertOptions(
+                column_types=dict.fromkeys(names, pa.string()),
+                null_values=["NA"],
+                strings_can_be_null=dialect.has_bare_na,
+                quoted_strings_can_be_null=False,
+            ),
+        )
+    except pa.ArrowInvalid as error:
+        if not uneven:
+            raise
+        row = uneven[0]
+        found = re.search(
+            b"(?<![^\r\n])%s(?![^\r\n])" % re.escape(row.text.encode()), data
+        )
+        raise part._replace(data=data).make_error(
+            found.start() if found else 0,
+            f"the row {shorten(row.text)!r} has "
+            f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
+            "columns: mend or delete it, or set `separator`, `header` or `quotes`",
+        ) from error
+    if dialect.separator == UNSPLIT:  # Each text gets a prediction, even if empty.
+        return table.rename_columns(list(dialect.columns))
+    table = _drop_rows(table, [""] * len(names))
+    if dialect.header and len(names) > 1:  # files that were concatenated
+        table = _drop_rows(table, dialect.columns)
+    if _has_quotes(part):
+        _check_swallowed_rows(part, table)
+    check_totals(part, table)
+    return table.rename_columns(list(dialect.columns))
+
+
+def _drop_rows(table: pa.Table, cells: Sequence[str]) -> pa.Table:
+    """Removes the rows that consist of `cells`."""
+    matches = pa.scalar(True)
+    for column, cell in zip(table.columns, cells, strict=True):
+        is_equal = pc.equal(pc.utf8_trim_whitespace(column), cell).fill_null(False)
+        matches = pc.and_(matches, is_equal)
+        if not pc.any(matches).as_py():
+            return table
+    return table.filter(pc.invert(matches))
+
+
+def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
+    """Refuses a quoted value that is really the rows between two stray marks."""
+    separator, width = part.dialect.separator, table.num_columns
+    for index, column in enumerate(table.columns):
+        breaks = pc.count_substring(column, "\n")
+        if not pc.any(pc.greater(breaks, 0)).as_py():
+            continue
+        separators = pc.count_substring(column, separator)
+        fits = pc.equal(separators, pc.multiply(breaks, width - 1))
+        for row in table.filter(pc.and_(fits, pc.greater(breaks, 0))).to_pylist():
+            cells = [cell or "" for cell in row.values()]
+            outside = [i for i in range(width) if i != index]
+            numeric = [i for i in outside if NUMBER.fullmatch(cells[i])]
+            rows = [line.split(separator) for line in separator.join(cells).split("\n")]
+            if numeric and all(
+                len(each) == width and all(NUMBER.fullmatch(each[i]) for i in numeric)
+                for each in rows
+            ):
+                offset = part.data.find(f'"{cells[index]}'.encode())
+                problem = f"a quote encloses {format_count(len(rows), 'row')}"
+                raise part.make_error(offset, f"{problem}: {QUOTE_ADVICE}")
+
+
+def check_totals(part: Part, table: pa.Table) -> None:
+    """Refuses one of the last rows if it alone begins with a word such as `Total`."""
+    for row in range(max(table.num_rows - MAX_SUMMARY_ROWS, 2), table.num_rows):
+        column = next((each for each in table.columns if each[row].as_py()), None)
+        if column is None or not TOTAL.fullmatch(cell := column[row].as_py().strip()):
+            continue
+        if pc.sum(pc.equal(column, column[row])).as_py() == 1:
+            raise part.make_error(
+                part.data.rfind(cell.encode()),
+                f"`{cell}` begins a row of totals: delete it, or move it up if it is "
+                "an example",
+            )
+
+
+def parse_json_lines(part: Part) -> pa.Table:
+    """Parses one JSON object per line, or one array of objects."""
+    # Parse in a single chunk, so that types are inferred from all rows.
+    options = pyarrow.json.ReadOptions(use_threads=False, block_size=len(part.data) + 1)
+    with contextlib.suppress(pa.ArrowInvalid):
+        table = pyarrow.json.read_json(pa.BufferReader(part.data), options)
+        floats = [each for each in table.columns if each.type == pa.float64()]
+        if any((pc.max(pc.abs(each)).as_py() or 0) >= 2**63 for each in floats):
+            raise pa.ArrowInvalid("a long ID would be rounded")
+        # pyarrow takes text for times where it can, but names must stay as written.
+        times = [f.name for f in table.schema if pa.types.is_timestamp(f.type)]
+        if not times:
+            return table
+        schema = pa.schema(dict.fromkeys(times, pa.string()))
+        as_text = pyarrow.json.ParseOptions(explicit_schema=schema)
+        again = pyarrow.json.read_json(pa.BufferReader(part.data), options, as_text)
+        return again.select(table.column_names)
+    # Python's parser also takes `NaN` and mixed types, and tells the line of an error.
+    is_array = part.data.lstrip().startswith(b"[")
+    records: list[dict[str, Any]] = []
+    offset = 0
+    for line in [part.data] if is_array else part.data.splitlines(keepends=True):
+        advice = "write one object per line"
+        try:
+            value = (
+                json.loads(line, parse_constant=_parse_constant) if line.strip() else []
+            )
+        except (json.JSONDecodeError, RecursionError) as error:
+            position, reason = getattr(error, "pos", 0), getattr(error, "msg", "nested")
+            offset += min(position, len(line.rstrip()))
+            raise part.make_error(
+                offset, f"invalid JSON ({reason}): {advice}"
+            ) from None
+        objects: list[Any] = value if is_array or not line.strip() else [value]
+        if not all(isinstance(each, dict) for each in objects):
+            raise part.make_error(offset, f"a row is not a JSON object: {advice}")
+        records += objects
+        offset += len(line)
+    names = dict.fromkeys(name for record in records for name in record)
+    return pa.table({n: _make_array([row.get(n) for row in records]) for n in names})
+
+
+def _parse_constant(text: str) -> float | None:
+    return None if text == "NaN" else float(text)
+
+
+def _make_array(values: list[Any]) -> pa.Array:
+    """Returns the values of a JSON key, as text if their types differ."""
+    with contextlib.suppress(pa.ArrowException, OverflowError):
+        return pa.array(values)
+    return pa.array([x if isinstance(x, str | None) else json.dumps(x) for x in values])
+
+
+def parse_libsvm(part: Part) -> pa.Table:
+    r"""Parses lines of the form `label index:value ...`, with one-based indices.
+
+    Returns:
+        The columns `label` and `features` (sparse vectors), as in Spark. The schema
+        metadata holds the largest index under `WIDTH_KEY`.
+
+    Example:
+        >>> table = parse_libsvm(Part(Path(), Dialect("utf-8"), b"1 2:0.5\n", 1))
+        >>> table["features"].to_pylist()
+        [{'type': 0, 'size': 2, 'indices': [1], 'values': [0.5]}]
+    """
+    from sklearn.datasets import load_svmlight_file  # slow to import
+
+    matrix, labels = load_svmlight_file(io.BytesIO(part.data), zero_based=False)
+    num_rows, width = matrix.shape
+    offsets = pa.array(matrix.indptr.astype(np.int32))
+    indices = pa.array(matrix.indices.astype(np.int32))
+    features = pa.StructArray.from_arrays(
+        [
+            pa.array(np.zeros(num_rows, np.int8)),  # type 0 means sparse
+            pa.array(np.full(num_rows, width, np.int32)),
+            pa.ListArray.from_arrays(offsets, indices),
+            pa.ListArray.from_arrays(offsets, pa.array(matrix.data)),
+        ],
+        names=SPARK_VECTOR_FIELDS,
+    )
+    table = pa.table({"label": labels, "features": features})
+    return table.replace_schema_metadata({WIDTH_KEY: str(width)})
+
+
+def parse_part(parse: Parser, part: Part) -> pa.Table:
+    """Calls a parser, and names the file in the errors of its library."""
+    try:
+        return parse(part)
+    except DataError:
+        raise
+    except (ValueError, pa.ArrowException) as error:
+        where = f" from line {part.first_line:,} on" if part.first_line > 2 else ""
+        raise DataError(f"{part.path} cannot be parsed{where}: {error}") from error

@@ -1,0 +1,359 @@
+"""Opens a table as a dataset: in memory if it is small, streamed if it is large.
+
+Opening has two phases. `scan_table` finds the files, chooses the columns and computes
+their statistics. `ScannedTable.open` then builds the dataset. In between, the sites of
+a federated run (replicas with separate files) can merge their statistics, so that all
+of them scale features and number classes identically.
+"""
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy
+from diamond.dsl.vocabulary.models import Clicks
+from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
+from diamond.dsl.vocabulary.queries.roles import list_cohort_settings
+from diamond.dsl.vocabulary.sums import Factors
+from diamond.runtime.data import old_formats
+from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import (
+    NO_TARGET,
+    Dataset,
+    LogFn,
+    concat_batches,
+    format_classes,
+    format_value,
+)
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.sites.flow import Flow, make_flow
+from diamond.runtime.failures import DataError
+from diamond.runtime.hub.imported.folder import find_folder
+from diamond.runtime.tables.files.columns import make_row_reader, read_numbers
+from diamond.runtime.tables.files.digests import load_or_compute
+from diamond.runtime.tables.files.forms import refuse_close_calls
+from diamond.runtime.tables.files.pieces import make_exact
+from diamond.runtime.tables.files.reading import Reading, open_table
+from diamond.runtime.tables.files.source import (
+    RowBlock,
+    count_rows,
+    map_in_threads,
+)
+from diamond.runtime.tables.rows.cohort import Cohort, choose_rows, find_unmatched
+from diamond.runtime.tables.rows.conditions import mark_values
+from diamond.runtime.tables.rows.doubts import list_name_doubts, list_row_doubts
+from diamond.runtime.tables.rows.examples import ExampleReader
+from diamond.runtime.tables.rows.folds import fold_stats
+from diamond.runtime.tables.rows.inputs import InputEncoder, OneHotRows
+from diamond.runtime.tables.rows.layout import (
+    choose_columns,
+    count_row_bytes,
+    is_unnamed,
+)
+from diamond.runtime.tables.rows.levels import (
+    Declaration,
+    list_declarations,
+    order_levels,
+)
+from diamond.runtime.tables.rows.roles import (
+    RoleReader,
+    check_logarithms,
+    number_clusters,
+    read_events,
+)
+from diamond.runtime.tables.rows.stats import (
+    HASHED,
+    MAX_CATEGORIES,
+    MAX_CODES,
+    HeldOutSplit,
+    check_stats,
+    make_held_out_mask,
+    scan_rows,
+)
+from diamond.runtime.tables.rows.stream import StreamedTable, thin_held_out
+from diamond.runtime.tables.rows.text_column import TextColumn, open_text_column
+from diamond.runtime.tables.scans import ColumnLayout, TableStats, lists_to_tuples
+from diamond.runtime.tables.values import select_names
+
+# Tables above this many bytes are streamed. Streaming shuffles differently, so changing
+# the limit would change the data order of existing runs.
+MAX_IN_MEMORY_BYTES = 128 * 2**20
+
+
+class ScannedTable(NamedTuple):
+    """A table whose statistics are known but whose examples are not yet loaded.
+
+    Attributes:
+        config: Table settings: files, column roles and batch size.
+        options: How the table is read.
+        blocks: Row blocks of all files, with the rows in use.
+        layout: Input and target columns.
+        split: Selection of the held-out rows.
+        stats: Column statistics of this table alone.
+        reading: How the files are read.
+        roles: Reader of events, offsets and clusters.
+        is_large: Whether the table is streamed.
+        limit: The most values of a category, which tells how the model takes them:
+            one-hot, as indices (`MAX_CODES`), or `HASHED`.
+        text: The column of texts, with its tokenizer, which no scan includes.
+        cohort: How the rows were chosen.
+        unmatched: Result of `find_unmatched`.
+        declarations: The orders of values in the files.
+        min_rows: The fewest rows that a policy allows behind a count.
+        is_withheld: Returns whether it keeps a count at the site.
+    """
+
+    config: Table
+    options: ReadOptions
+    blocks: Sequence[RowBlock]
+    layout: ColumnLayout
+    split: HeldOutSplit
+    stats: TableStats
+    reading: Reading
+    roles: RoleReader
+    is_large: bool = False
+    limit: int = MAX_CATEGORIES
+    text: TextColumn | None = None
+    cohort: Cohort = Cohort(Table(""))
+    unmatched: Mapping[int, str] = {}
+    declarations: Sequence[Declaration] = ()
+    min_rows: int = 1
+    is_withheld: Callable[[int], bool] = lambda count: False
+
+    def open(self, log: LogFn, stats: TableStats | None = None) -> Dataset:
+        """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
+
+        Args:
+            log: Receives the mapping from class index to class name.
+            stats: Statistics to preprocess with, e.g. from `merge_sites`. Defaults to
+                this table's statistics.
+
+        Raises:
+            DataError: If a column's values do not suit its role.
+        """
+        if not self.is_large:
+            return self.open_in_memory(log, stats)
+        reader = self._make_reader(stats or self.settle_stats(), log)
+        # Class counts describe this site only, so they use the local statistics.
+        class_counts = reader.count_classes(self.stats.target_counts)
+        return StreamedTable(reader, self.config.batch, self.options.seed, class_counts)
+
+    def open_in_memory(
+        self, log: LogFn, stats: TableStats | None = None
+    ) -> ArrayDataset:
+        """Like `open`, but reads all rows into memory, whatever the table's size."""
+        reader = self._make_reader(stats or self.settle_stats(), log)
+        indices = range(len(self.blocks))
+        pieces = map_in_threads(lambda index: [*reader.iter_pieces(index)], indices)
+        batches, masks = zip(*itertools.chain(*pieces), strict=True)
+        is_held_out = np.concatenate(masks)
+        arrays: dict[str, Any] = dict(concat_batches(batches))
+        held_out_rows = np.flatnonzero(is_held_out)
+        encoder = reader.encoder
+        num_bytes = len(is_held_out) * count_row_bytes(encoder.width)
+        if num_bytes <= MAX_IN_MEMORY_BYTES and not self.text:
+            arrays["x"] = encoder.expand(arrays["x"])
+        else:
+            arrays["x"] = OneHotRows(encoder, arrays["x"])
+            held_out_rows = held_out_rows[thin_held_out(len(held_out_rows), encoder)]
+        return ArrayDataset(
+            arrays,
+            train_rows=np.flatnonzero(~is_held_out),
+            held_out_rows=held_out_rows,
+            batch_size=self.config.batch,
+            seed=self.options.seed,
+            num_classes=reader.class_encoding.num_classes,
+            fingerprint=reader.fingerprint,
+            dtypes={name: x.dtype for name, x in reader.make_empty_batch().items()},
+        )
+
+    @property
+    def orders_levels(self) -> bool:
+        """Whether values are ordered by their meaning, and do not just sort as text."""
+        is_stated = bool(self.config.levels) or self.config.event_class is not None
+        has_references = find_model_entry(self.options.model).has_references
+        return is_stated or (
+            has_references and not self.blocks[0].file.rules.lacks_cohorts
+        )
+
+    def settle_stats(self, *, is_whole: bool = True) -> TableStats:
+        """Returns `stats` with levels in order. If `is_whole`, they cover all sites.
+
+        Raises:
+            DataError: If they do, and yet no row has a value that the scheme states.
+        """
+        if is_whole and self.unmatched:
+            raise DataError(self.unmatched[min(self.unmatched)])
+        if not self.orders_levels:
+            return self.stats
+        return order_levels(
+            self.stats, self.layout, self.config, self.declarations, is_whole=is_whole
+        )
+
+    def iter_events(self, classes: Sequence[Any]) -> Iterator[NDArray[Any]]:
+        """Yields each row's number of events by blocks, if the model has events."""
+        entry, target = find_model_entry(self.options.model), self.layout.target
+        events, baseline = classes[-1:], getattr(self.options.model, "baseline", None)
+        if baseline is not None and select_names([baseline], map(format_value, events)):
+            events = classes[:1]
+        for block in self.blocks:
+            if self.config.event:
+                yield read_events(block, self.config)
+            elif entry.amount == "count":
+                counts = read_numbers(block.read_column(target), np.float64)
+                yield np.nan_to_num(counts, posinf=0, neginf=0)  # refused when read
+            elif entry.has_references and len(classes) == 2:
+                yield mark_values(block, target, events)
+
+    def _count_flow(self, classes: Sequence[Any]) -> Flow:
+        num_rows, num_train = self.stats[:2]
+        counts = {"held_out": num_rows - num_train, "used": num_train}
+        counts |= self.cohort.left_out
+        events = (
+            x[~make_held_out_mask(index, self.blocks[index], self.config, self.split)]
+            for index, x in enumerate(self.iter_events(classes))
+        )
+        return make_flow(0, counts, events, self.is_withheld)
+
+    def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
+        check_stats(stats, self.config, self.layout, self.limit)
+        has_codes = self.limit == MAX_CODES
+        encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
+        reader = ExampleReader(
+            self.blocks,
+            encoder,
+            self.split,
+            self.options.loss,
+            self.options.root,
+            self.reading,
+            self.roles,
+        )
+        is_study = reader.is_exact or list_cohort_settings(self.config)
+        if is_study and not self.blocks[0].file.rules.lacks_cohorts:
+            flow = self._count_flow(reader.class_encoding.values)
+            reader.fingerprint = replace(reader.fingerprint, flow=[flow])
+        # The result of learning by sums names its classes, and shows no indices.
+        if reader.class_encoding.values and not reader.is_exact:
+            log(format_classes(reader.class_encoding.values))
+        if self.blocks[0].file.rules.guesses_types:
+            if any(map(is_unnamed, self.layout.numbers)):
+                old_formats.warn(log, "a column of row numbers is an input")
+            classes = reader.class_encoding.values
+            if any("" in names for names in (*stats.categories, classes)):
+                old_formats.warn(log, "an empty text counts as a name")
+        for doubt in list_name_doubts(stats, self.layout):
+            log(f"warning: {doubt}")
+        return reader
+
+    @property
+    def has_probabilities(self) -> bool:
+        """Whether the targets are probabilities rather than two classes."""
+        targets = [target for target, _ in self.stats.target_counts]
+        return (
+            isinstance(self.options.loss, BinaryCrossEntropy)
+            and not self.layout.has_text_target
+            and len(targets) > 2
+            and all(0 <= target <= 1 for target in targets)
+        )
+
+    def make_row_reader(self) -> Callable[[int], str]:
+        """Returns a function from a row's index to a text that equal rows share."""
+        return make_row_reader(self.blocks)
+
+
+def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
+    """Opens the files of a table and computes its column statistics.
+
+    A model that learns by sums reads in float64, and may need no target.
+
+    Raises:
+        DataError: If a file is unreadable, or a column is missing or has a wrong type.
+    """
+    root, model, loss, log = options.root, options.model, options.loss, options.log
+    config = options.rules.unset_empty_inputs(config, model)
+    entry = find_model_entry(model)
+    regime = entry.regime
+    is_exact, has_codes = regime.precision == "fp64", isinstance(model, Factors)
+    limit = MAX_CODES if has_codes else MAX_CATEGORIES
+    limit = HASHED if isinstance(model, Clicks) else limit
+    if regime.has_gradients and not config.target:
+        raise DataError(NO_TARGET)
+    text = open_text_column(config, find_folder(model, root))
+    blocks, reading = open_table(config, options)
+    blocks = make_exact(blocks) if is_exact else blocks
+    # A table of ratings has other columns, such as times, which `factors` cannot use.
+    chosen = replace(config, inputs=config.categories) if has_codes else config
+    layout = choose_columns(blocks, chosen, loss)
+    for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
+        log(f"warning: {doubt}")
+    blocks, cohort = choose_rows(blocks, config, layout, model, log)
+    if options.is_private:
+        refuse_close_calls(cohort.blocks, cohort.ranges, config)
+    if cohort.left_out:  # The targets may have become classes.
+        layout = choose_columns(blocks, chosen, loss)
+    is_guessed = blocks[0].file.rules.guesses_types
+    num_rows = int(count_rows(blocks).sum())
+    num_bytes = num_rows * count_row_bytes(layout.numeric_width)
+    if text:
+        text = text.survey(blocks, config, log, root)
+        num_bytes += num_rows * text.row_bytes
+    # A category takes one number in memory, and these have a limit of their own.
+    category_bytes = 0 if is_guessed else num_rows * 4 * len(layout.categories)
+    check_logarithms(blocks, layout.numbers, model)
+    roles = RoleReader(config, (), "time" if config.event else entry.amount)
+    if config.group and has_clusters(model):
+        roles = roles._replace(clusters=number_clusters(blocks, config.group))
+
+    def build(
+        split: HeldOutSplit, stats: TableStats, is_large: bool = False
+    ) -> ScannedTable:
+        stats = fold_stats(config, layout, stats, is_exact, log)
+        parts = config, options, blocks, layout, split, stats, reading, roles
+        unmatched = find_unmatched(cohort, blocks, log)
+        table = ScannedTable(*parts, is_large, limit, text, cohort, unmatched)
+        if not table.orders_levels:
+            return table
+        return table._replace(declarations=list_declarations(blocks, layout, stats))
+
+    if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
+        table = build(*scan_rows(blocks, config, layout, limit))
+        if is_guessed and not any(block.file.is_converted for block in blocks):
+            for fault in _list_faults_of_format_1(table):
+                old_formats.warn(log, fault)
+        return table
+
+    def scan() -> tuple[HeldOutSplit, TableStats]:
+        log(f"reading {num_rows:,} rows once, to compute column statistics")
+        return scan_rows(blocks, config, layout, limit)
+
+    # The batch size does not affect the result and is excluded from the key.
+    form = "hashed" if limit == HASHED else has_codes
+    settings = replace(config, batch=1), loss, blocks[0].file.rules, is_exact, form
+    cached = load_or_compute(root, blocks, settings, scan)
+    split_fields, stats_fields = lists_to_tuples(cached)
+    return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)
+
+
+def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
+    """Compares a table of format 1 with the same files, read by the current rules."""
+    try:
+        new = scan_table(
+            old.config, ReadOptions(old.options.root, loss=old.options.loss)
+        )
+    except DataError as error:
+        yield f"it accepts what a new run would refuse ({error})"
+        return
+    if (count := old.stats.num_rows) != new.stats.num_rows:
+        yield f"it finds {count:,} rows instead of {new.stats.num_rows:,}"
+    elif old.config.time and old.split.counts != new.split.counts:
+        yield "it holds out other rows than the latest"
+    columns = (*old.layout.categories, old.layout.target)
+    names = [(*each.stats.categories, each.stats.target_counts) for each in (old, new)]
+    for column, before, now in zip(columns, *names, strict=False):
+        if len(before) != len(now):
+            yield f"`{column}` has {len(before):,} values instead of {len(now):,}"

@@ -1,0 +1,215 @@
+"""Leaves out the rows that `where`, `missing = drop` or a weight of 0 exclude.
+
+The result is blocks that show only their kept rows, so levels, means and the held-out
+split come from those. A block remembers one bit for each row.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
+from diamond.dsl.vocabulary.cohort import Among, Within
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
+from diamond.runtime.data.dataset import LogFn, fold_name, format_value
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import ColumnType
+from diamond.runtime.tables.files.columns import (
+    read_numbers,
+    read_strings,
+    read_vectors,
+)
+from diamond.runtime.tables.files.reading import decide_ranges
+from diamond.runtime.tables.files.source import RowBlock, count_rows, map_in_threads
+from diamond.runtime.tables.rows.conditions import Mask, mark_failures, mark_gaps
+from diamond.runtime.tables.rows.layout import list_roles
+from diamond.runtime.tables.rows.roles import read_complete
+from diamond.runtime.tables.scans import ColumnLayout
+from diamond.runtime.tables.values import Value, list_meanings, normalize_value
+
+
+class Verdict(NamedTuple):
+    """Why rows of a block are left out.
+
+    Attributes:
+        failures: `bool[conditions, rows]`. A last condition is a weight that is not 0.
+        has_gap: Whether a row lacks a required value.
+        gaps: The number of gaps in each column, in rows that no condition rules out.
+    """
+
+    failures: Mask
+    has_gap: Mask
+    gaps: Counter[str]
+
+    def count_left_out(self, rows: Mask | slice) -> Counter[str]:
+        """Counts those of some rows that are left out, under the keys of a `Flow`."""
+        fails = np.asarray(self.failures.any(axis=0))
+        masks = {"filtered_out": fails, "incomplete": self.has_gap & ~fails}
+        return Counter({key: int(np.sum(x[rows])) for key, x in masks.items()})
+
+
+class Cohort(NamedTuple):
+    """The choice of a table's rows.
+
+    Attributes:
+        config: Table settings.
+        blocks: All rows of the table.
+        required: The columns in which a gap leaves a row out, each with its width.
+        ranges: How `within` reads its columns, which may otherwise be names.
+        is_weighted: Whether a weight counts as so many rows, and hence 0 as none.
+        left_out: The sum of `count_left_out` over all rows.
+    """
+
+    config: Table
+    blocks: Sequence[RowBlock] = ()
+    required: Mapping[str, int] = {}
+    ranges: Mapping[str, ColumnType] = {}
+    is_weighted: bool = False
+    left_out: Mapping[str, int] = {}
+
+    def judge(self, block: RowBlock) -> Verdict:
+        """Tests one of `blocks`, or raises `DataError`."""
+        config, ranged = self.config, block.retype(self.ranges)
+        failures = np.zeros((len(config.where) + 1, block.num_rows), bool)
+        for index, condition in enumerate(config.where):
+            typed = ranged if isinstance(condition, Within) else block
+            failures[index] = mark_failures(typed, condition)
+        if self.is_weighted and (name := config.weight):
+            with block.wrap_errors(name):
+                failures[-1] = read_numbers(block.read_column(name), float) == 0
+        passes = np.logical_not(failures.any(axis=0))
+        for name in self.ranges if config.missing == "refuse" else ():
+            read_complete(ranged.keep(passes), name)
+        has_gap, gaps = np.zeros(block.num_rows, bool), Counter[str]()
+        for name, width in self.required.items():
+            column = (ranged if name in self.ranges else block).read_column(name)
+            is_gap = mark_gaps(column)
+            if width and not is_gap.all():
+                with block.wrap_errors(name):
+                    vectors = read_vectors(column.drop_null(), width)
+                is_gap[~is_gap] = np.isnan(vectors).any(axis=1)
+            has_gap |= is_gap
+            gaps[name] = int((is_gap & passes).sum())
+        return Verdict(failures, has_gap, gaps)
+
+
+def choose_rows(
+    blocks: list[RowBlock],
+    config: Table,
+    layout: ColumnLayout,
+    model: object,
+    log: LogFn,
+) -> tuple[list[RowBlock], Cohort]:
+    """Returns the blocks with only the rows to use, and how these were chosen.
+
+    Raises:
+        DataError: If a condition does not suit its column, or no row is left.
+    """
+    is_current = blocks[0].file.has_cohort
+    ranges = decide_ranges(blocks, config)
+    names = list(ranges)
+    if config.missing == "drop":
+        optional = ("text",) if has_clusters(model) else ("text", "group")
+        roles = list_roles(config).items()
+        names += [*layout.names, *(x for role, x in roles if role not in optional)]
+    elif is_current and drops_categories(config, model):
+        names += layout.categories
+    widths = dict(zip(layout.numbers, layout.widths, strict=True))
+    required = {name: widths.get(name, 0) for name in names}
+    cohort = Cohort(
+        config, blocks, required, ranges, is_current and bool(config.weight)
+    )
+    if not (config.where or required or cohort.is_weighted):
+        return blocks, cohort
+
+    kept, left_out, gaps = [], Counter[str](), Counter[str]()
+    for block, verdict in zip(
+        blocks, map_in_threads(cohort.judge, blocks), strict=True
+    ):
+        kept.append(block.keep(~(verdict.failures.any(axis=0) | verdict.has_gap)))
+        left_out += verdict.count_left_out(slice(None))
+        gaps += verdict.gaps
+    text = f"`{config.files}` has {count_rows(blocks).sum():,} rows"
+    if count := left_out["filtered_out"]:
+        causes = ["`where`"] * bool(config.where) + ["weight 0"] * cohort.is_weighted
+        text += f", {count:,} left out by {' or '.join(causes)}"
+    if count := left_out["incomplete"]:
+        listing = ", ".join(f"{n:,} in `{x}`" for x, n in gaps.most_common(5))
+        listing += ", and in further columns" * (len(gaps) > 5)
+        text += f", {count:,} left out for missing values ({listing})"
+    if not count_rows(kept).any():
+        causes = [*find_unmatched(cohort, (), log).values()]
+        raise DataError(causes[0] if causes else f"no row is left: {text}")
+    if left_out:
+        log(f"warning: {text}" if gaps and config.missing != "drop" else text)
+    return [x for x in kept if x.num_rows], cohort._replace(left_out=left_out)
+
+
+def drops_categories(config: Table, model: object) -> bool:
+    """Returns whether rows without a category go, lest they become the reference."""
+    return config.missing == "mean" and find_model_entry(model).has_references
+
+
+def find_unmatched(
+    cohort: Cohort, kept: Sequence[RowBlock], log: LogFn
+) -> dict[int, str]:
+    """Returns an error for each value of `among` or `event_class` that no row has.
+
+    Another site may have it. The keys number the values in the same way at all sites.
+    """
+    config, errors = cohort.config, list[str | None]()
+    for each in config.where:
+        if isinstance(each, Among):
+            errors += _seek_values(
+                cohort.blocks, "among", each.column, each.values, log
+            )
+    if kept and config.event and (value := config.event_class) is not None:
+        errors += _seek_values(kept, "event_class", config.event, [value], log)
+    return {index: error for index, error in enumerate(errors) if error}
+
+
+def _seek_values(
+    blocks: Sequence[RowBlock],
+    setting: str,
+    name: str,
+    values: Sequence[Value],
+    log: LogFn,
+) -> Iterator[str | None]:
+    columns = (read_strings(block.read_column(name)).unique() for block in blocks)
+    names = pa.chunked_array(columns).unique().drop_null().to_pylist()
+    wanted = list(map(normalize_value, values))
+    folded = {fold_name(x): x for x in wanted if isinstance(x, str)}
+    found: set[Value | None] = set()
+    for text in names:
+        found |= (meanings := list_meanings(text)).intersection(wanted)
+        if fold_name(text) in folded and meanings.isdisjoint(wanted):
+            log(
+                f"warning: column `{name}` has `{shorten(text)}`, which `{setting}` "
+                f"does not take for `{folded[fold_name(text)]}`"
+            )
+    others = [shorten(x) for x in names if list_meanings(x).isdisjoint(wanted)]
+    if setting == "event_class" and found and len(others) > 1:
+        log(
+            f"warning: {len(others):,} values of `{name}` count as censored, such as "
+            f"{join_words(others[:5], 'and')}: list any gap in `missing_values`"
+        )
+    for value in wanted:
+        yield (
+            None if value in found else describe_unmatched(setting, name, value, names)
+        )
+
+
+def describe_unmatched(
+    setting: str, name: str, value: Value, names: Sequence[str]
+) -> str:
+    """Says that a column with the values `names` lacks a value of the scheme."""
+    text = format_value(value)
+    listing = ", ".join(f"`{shorten(each)}`" for each in names[:5])
+    advice = f"choose a value such as {listing}" if names else "the column is empty"
+    return f"`{setting}` names `{text}`, but no row has that in `{name}`: " + (
+        did_you_mean(text, names[:1000]) or advice
+    )

@@ -1,0 +1,68 @@
+"""Tests the rows of a block against the conditions of `where`."""
+
+import datetime
+from collections.abc import Iterable
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.cohort import Among, Within
+from diamond.runtime.tables.files.columns import read_numbers, read_strings
+from diamond.runtime.tables.files.source import RowBlock
+from diamond.runtime.tables.rows.roles import mark_names
+from diamond.runtime.tables.values import Value, select_names
+
+Mask = NDArray[np.bool_]
+EPOCH = datetime.date(1970, 1, 1)
+
+
+def mark_failures(block: RowBlock, condition: Within | Among) -> Mask:
+    """Returns the rows that fail a condition. As in R, a gap is among no values.
+
+    A gap neither meets nor fails a range, so the caller must treat it as incomplete.
+    """
+    if isinstance(condition, Among):
+        is_among = mark_values(block, condition.column, condition.values)
+        return is_among if condition.exclude else ~is_among
+    column = block.read_column(condition.column)
+    is_given, fails = ~mark_gaps(column), np.zeros(block.num_rows, bool)
+    if is_given.any():
+        with block.wrap_errors(condition.column):
+            is_within = _mark_range(column.filter(is_given), condition)
+        fails[is_given] = is_within == condition.exclude
+    return fails
+
+
+def mark_values(block: RowBlock, name: str, values: Iterable[Value]) -> Mask:
+    """Returns the rows that have one of some values."""
+    with block.wrap_errors(name):
+        column = read_strings(block.read_column(name))
+    return mark_names(
+        column, select_names(values, column.unique().drop_null().to_pylist())
+    )
+
+
+def mark_gaps(column: pa.ChunkedArray) -> Mask:
+    """Returns the rows without a value."""
+    return np.array(column.is_null(nan_is_null=True).to_numpy())
+
+
+def _mark_range(column: pa.ChunkedArray, condition: Within) -> Mask:
+    if not isinstance(condition.minimum or condition.maximum, str):
+        # A stored float32 of 0.1 is more than the float64, and yet at most 0.1.
+        is_narrow = column.type == pa.float32()
+        values = read_numbers(column, np.float32 if is_narrow else np.float64)
+    elif pa.types.is_date(column.type) or pa.types.is_timestamp(column.type):
+        # Whole days, so that the evening of the last one is within the range.
+        values = column.cast(pa.date32(), safe=False).cast(pa.int32()).to_numpy()
+    else:
+        raise ValueError(f"has type {column.type}, but `within` compares it with dates")
+
+    def convert(bound: float | str | None, default: float) -> float:
+        if isinstance(bound, str):
+            return (datetime.date.fromisoformat(bound) - EPOCH).days
+        return default if bound is None else bound
+
+    low, high = convert(condition.minimum, -np.inf), convert(condition.maximum, np.inf)
+    return (low <= values) & (values <= high)

@@ -1,0 +1,303 @@
+"""Converts blocks of table rows to training examples.
+
+This is the last stage of reading a table, after the columns have been chosen
+(`ColumnLayout`) and scanned (`TableStats`). `ExampleReader` turns one block into
+inputs, targets and optional weights. Small tables read every block once at startup, and
+streamed tables read blocks on demand.
+"""
+
+import functools
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
+from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.runtime.data import old_formats
+from diamond.runtime.data.blocks import BlockChecksums
+from diamond.runtime.data.dataset import (
+    EXAMPLE_WEIGHT,
+    Batch,
+    Fingerprint,
+    concat_batches,
+)
+from diamond.runtime.data.paths import make_digest_key
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.description import get_digests
+from diamond.runtime.tables.files.columns import read_numbers, read_strings
+from diamond.runtime.tables.files.digests import hash_file_ends
+from diamond.runtime.tables.files.pieces import iter_pieces
+from diamond.runtime.tables.files.reading import Reading
+from diamond.runtime.tables.files.source import RowBlock
+from diamond.runtime.tables.rows.inputs import InputEncoder
+from diamond.runtime.tables.rows.layout import read_features
+from diamond.runtime.tables.rows.roles import RoleReader
+from diamond.runtime.tables.rows.stats import (
+    HeldOutSplit,
+    make_held_out_mask,
+    read_weights,
+)
+
+
+class ClassEncoding(NamedTuple):
+    """The mapping from target values to class indices.
+
+    Attributes:
+        num_classes: Number of classes. None for regression and binary cross-entropy,
+            whose models have a single output.
+        values: Target value of each class. Empty if targets are used unchanged.
+    """
+
+    num_classes: int | None = None
+    values: tuple[str, ...] | tuple[float, ...] = ()
+
+    @property
+    def yields_indices(self) -> bool:
+        """Whether encoded targets are class indices rather than real numbers."""
+        return self.num_classes is not None or bool(self.values)
+
+
+def choose_class_encoding(
+    name: str, targets: tuple[Any, ...], loss: Loss, num_rows: int
+) -> ClassEncoding:
+    """Chooses the class index of each target value.
+
+    Non-negative integers are used as class indices directly. Strings, and integers that
+    include negative values, are numbered in sorted order.
+
+    Args:
+        name: Name of the target column, for error messages.
+        targets: Distinct target values, sorted.
+        loss: Classification loss. An ignored target value does not become a class.
+        num_rows: Row count of the table, which bounds a plausible class index.
+
+    Raises:
+        DataError: If the values are not valid classes for this loss.
+
+    Example:
+        >>> choose_class_encoding("label", ("no", "yes"), CrossEntropy(), 10)
+        ClassEncoding(num_classes=2, values=('no', 'yes'))
+        >>> choose_class_encoding("label", (0.0, 3.0), CrossEntropy(), 10)
+        ClassEncoding(num_classes=4, values=())
+    """
+    ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
+    targets = tuple(target for target in targets if target != ignored)
+    if not targets:
+        raise DataError(f"the target `{name}` has no values")
+    has_text = isinstance(targets[0], str)
+    if isinstance(loss, BinaryCrossEntropy):
+        # Values in [0, 1] are already probabilities.
+        if not has_text and 0 <= targets[0] <= targets[-1] <= 1:
+            return ClassEncoding()
+        if len(targets) == 2:
+            return ClassEncoding(values=targets)
+        raise DataError(
+            f"the target `{name}` has {len(targets):,} distinct values, but "
+            "`binary_cross_entropy` needs two: use `cross_entropy`"
+        )
+    if has_text:
+        return ClassEncoding(len(targets), targets)
+    if fractional := [target for target in targets if target % 1]:
+        raise DataError(
+            f"the target `{name}` contains {fractional[0]}, which is not a class "
+            "index: use `mean_squared_error` for regression (by sums, `linear`), or "
+            "`target_type = names`"
+        )
+    if targets[0] < 0:
+        return ClassEncoding(len(targets), targets)
+    if targets[-1] >= num_rows:
+        if isinstance(loss, PluginLoss):  # presumably a regression on whole numbers
+            return ClassEncoding()
+        raise DataError(
+            f"the classes of `{name}` range up to {targets[-1]:,.0f}, but there are "
+            f"only {num_rows:,} rows: use `mean_squared_error` for regression, or "
+            "`target_type = names`"
+        )
+    return ClassEncoding(int(targets[-1]) + 1)
+
+
+class ExampleReader:
+    """Reads the examples of a table one block at a time.
+
+    Attributes:
+        blocks: All row blocks of the table.
+        encoder: Encoder of the input columns, with the table's settings and statistics.
+        class_encoding: Encoding of the target column.
+        split: Selection of the held-out rows.
+        fingerprint: File digests, block checksums and preprocessing state.
+    """
+
+    def __init__(
+        self,
+        blocks: Sequence[RowBlock],
+        encoder: InputEncoder,
+        split: HeldOutSplit,
+        loss: Loss,
+        root: Path,
+        reading: Reading,
+        roles: RoleReader,
+    ) -> None:
+        self.blocks = blocks
+        self.encoder = encoder
+        self.split = split
+        self._roles = roles
+        layout, stats = encoder.layout, encoder.stats
+        self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
+        # The exact blocks that have been read, each with its held-out rows as bits.
+        self._checked: dict[int, NDArray[np.uint8]] = {}
+        self.class_encoding = ClassEncoding()
+        if layout.has_classes:
+            targets = tuple(target for target, _ in stats.target_counts)
+            self.class_encoding = choose_class_encoding(
+                layout.target,
+                tuple(sorted(targets)),
+                loss,
+                sys.maxsize if self.is_exact else stats.num_rows,
+            )
+            if self.is_exact:  # A class index that never occurs would have no solution.
+                self.class_encoding = ClassEncoding(len(targets), targets)
+        self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
+
+        # A converted text file consists of several parts, each counting its blocks from
+        # 0, so blocks are renumbered per original file.
+        blocks_per_file = Counter[Path]()
+        self._index_in_file = []
+        for block in blocks:
+            self._index_in_file.append(blocks_per_file[block.file.path])
+            blocks_per_file[block.file.path] += 1
+        self._checksums = {
+            path: BlockChecksums(path, num_blocks)
+            for path, num_blocks in blocks_per_file.items()
+        }
+        is_guessed = blocks[0].file.rules.guesses_types
+        saved = {key: x for key, x in reading._asdict().items() if x is not False}
+        self.fingerprint = Fingerprint(
+            hash_file_ends(blocks, root) | get_digests(encoder.config),
+            files={make_digest_key(p, root): x for p, x in self._checksums.items()},
+            # Saved with the run for inference, so these keys must not change.
+            preprocessing={
+                "layout": layout,
+                "survey": stats._replace(target_counts=()),
+                "classes": self.class_encoding.values,
+                **(old_formats.FORMAT_1_MARKER if is_guessed else {"reading": saved}),
+            },
+        )
+
+    def make_empty_batch(self) -> Batch:
+        """Returns a batch of zero rows, with the shapes and dtypes of training."""
+        dtype = np.int32 if self.encoder.text else self.dtype
+        batch: Batch = {
+            "x": np.empty((0, self.encoder.width), dtype),
+            "y": np.empty(
+                0, np.int32 if self.class_encoding.yields_indices else self.dtype
+            ),
+        }
+        if self.encoder.config.weight:
+            batch[EXAMPLE_WEIGHT] = np.empty(0, self.dtype)
+        return batch | self._roles.make_empty_batch()
+
+    def count_classes(self, target_counts: Iterable[tuple[Any, int]]) -> dict[int, int]:
+        """Converts `(target value, count)` pairs to a count per class index.
+
+        Returns an empty dict if the targets are probabilities rather than classes.
+        """
+        are_binary = dict(self.encoder.stats.target_counts).keys() <= {0, 1}
+        if not (self.class_encoding.yields_indices or are_binary):
+            return {}
+        indices = {
+            value: index for index, value in enumerate(self.class_encoding.values)
+        }
+        return {
+            indices[target] if indices else int(target): count
+            for target, count in target_counts
+            if count and target != self._ignored
+        }
+
+    def read(self, block_index: int) -> tuple[Batch, NDArray[np.bool_]]:
+        """Reads and encodes one block.
+
+        Returns:
+            The examples (`x` in compact rows, and `y` and optional weights of
+            shape `[rows]`) and a boolean mask of the held-out rows.
+
+        Raises:
+            DataError: If the block is unreadable, has changed or has invalid values.
+        """
+        batches, masks = zip(*self.iter_pieces(block_index), strict=True)
+        if len(batches) == 1:
+            return batches[0], masks[0]
+        return concat_batches(batches), np.concatenate(masks)
+
+    def iter_pieces(
+        self, block_index: int
+    ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
+        """Yields the result of `read` in pieces, if the block is exact, or whole."""
+        config, layout, stats, _, text = self.encoder
+        block = self.blocks[block_index]
+        # Later passes rely on the first, since a block notices that its file changed.
+        if is_checked := block_index in self._checked:
+            bits = self._checked[block_index]
+            is_held_out = np.unpackbits(bits, count=block.num_rows).view(bool)
+        else:
+            is_held_out = make_held_out_mask(block_index, block, config, self.split)
+        columns = [*layout.names, *self._roles.names, *filter(None, [config.weight])]
+        checksums = self._checksums[block.file.path]
+        check = functools.partial(checksums.check, self._index_in_file[block_index])
+        bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
+        for piece, rows in iter_pieces(block, columns, len(bit_sums)):
+            numbers, targets = read_features(piece, layout), self._read_targets(piece)
+            # Checksum the raw values: imputation and scaling depend on other blocks.
+            if not self.is_exact:
+                raw = b"\0".join(text.read(piece)) if text else numbers.data
+                check(raw, targets.data)
+            elif not is_checked:  # A CRC would take as long as decoding.
+                bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
+                bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
+            is_finite = is_checked and config.missing != "mean"
+            inputs = self.encoder.encode(piece, numbers, is_finite=is_finite)
+            batch: Batch = {"x": inputs, "y": targets}
+            batch |= self._roles.read(piece, block_index, rows)
+            if config.weight:
+                weights = read_weights(piece, config.weight)
+                # Normalize to mean 1, so that the loss remains a plain mean.
+                mean_weight = stats.total_weight / stats.num_train
+                batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
+            yield batch, is_held_out[rows]
+        if self.is_exact and not is_checked:
+            check(bit_sums.data)
+            self._checked[block_index] = np.packbits(is_held_out)
+
+    def _read_targets(self, block: RowBlock) -> NDArray[Any]:
+        name, values = self.encoder.layout.target, self.class_encoding.values
+        if not name:
+            return np.zeros(block.num_rows, self.dtype)
+        column = block.read_column(name)
+        if column.null_count:
+            row = pc.index(column.is_null(), True).as_py()
+            raise DataError(
+                f"{block.locate(row)}: target `{name}` has missing values: fill them "
+                "in, or set `missing = drop`"
+            )
+        with block.wrap_errors(name):
+            if self.encoder.layout.has_text_target:
+                codes = pc.index_in(read_strings(column), value_set=pa.array(values))
+                return np.asarray(codes.to_numpy(), np.int32)
+            numbers = read_numbers(column, self.dtype)
+        if not np.isfinite(numbers).all():
+            row = int(np.argmin(np.isfinite(numbers)))
+            raise DataError(f"{block.locate(row)}: target `{name}` is not finite")
+        self._roles.check_targets(block, name, numbers)
+        if values and values != tuple(range(len(values))):
+            order = np.argsort(values)
+            ranks = np.searchsorted(np.array(values, self.dtype), numbers, sorter=order)
+            classes = order.take(ranks, mode="clip")
+            # Ignored targets keep their value, so that the loss recognizes them.
+            return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
+        return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers

@@ -1,0 +1,275 @@
+"""Encodes table rows as a model's input matrix.
+
+Numeric columns are optionally mean-imputed and standardized, and categorical columns
+are one-hot encoded, or hashed. Training and inference share this code, and both use the
+statistics that were computed for training, so new rows are encoded identically.
+"""
+
+import dataclasses
+import zlib
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.cohort import Within
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.models import HASH_BYTES
+from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import (
+    ColumnType,
+    guess_name,
+    is_text,
+    may_contain,
+)
+from diamond.runtime.tables.files.columns import Floats, hash_values, read_strings
+from diamond.runtime.tables.files.source import HIVE_NULL, RowBlock
+from diamond.runtime.tables.rows.folds import fold_column
+from diamond.runtime.tables.rows.layout import read_features
+from diamond.runtime.tables.rows.text_column import TextColumn
+from diamond.runtime.tables.scans import ColumnLayout, TableStats
+
+
+class InputEncoder(NamedTuple):
+    """The preprocessing of a table's input columns.
+
+    Attributes:
+        config: Table settings, of which `scale` and `missing` are used here.
+        layout: Names and widths of the input columns.
+        stats: Means, variances and category values of the training table.
+        has_codes: Whether a category stays one number, its index, and is not one-hot.
+        text: The column of texts, which is then the only input.
+    """
+
+    config: Table
+    layout: ColumnLayout
+    stats: TableStats
+    has_codes: bool = False
+    text: TextColumn | None = None
+
+    @property
+    def is_hashed(self) -> bool:
+        """Whether categories are hashed, in which case the scan has listed none."""
+        return bool(self.layout.categories) and not any(self.stats.categories)
+
+    @property
+    def width(self) -> int:
+        """Number of input features after one-hot encoding."""
+        if self.text:
+            return self.text.length
+        if self.has_codes or self.is_hashed:
+            size = HASH_BYTES if self.is_hashed else 1
+            return self.layout.numeric_width + size * len(self.layout.categories)
+        return self.layout.numeric_width + sum(map(len, self.stats.categories))
+
+    def encode(
+        self,
+        block: RowBlock,
+        numbers: Floats,
+        read_names: Callable[[str], pa.ChunkedArray] | None = None,
+        *,
+        is_finite: bool = False,
+    ) -> Floats:
+        """Returns compact rows: texts, or numbers and the index of each category.
+
+        Args:
+            block: Rows to encode. Their categorical columns are read here.
+            numbers: Result of `read_features(block, layout)`. Modified in place.
+            read_names: Reads a categorical column, instead of `block`.
+            is_finite: Whether `numbers` is known to have no missing or infinite value.
+
+        Raises:
+            DataError: If a value is infinite, or is missing under `missing = refuse`.
+        """
+        if self.text:
+            return self.text.read(block)
+        if not is_finite:
+            self._fill_missing(block, numbers)
+        if self.config.scale == "standard":
+            stddevs = self.stats.stddevs  # 0 for a constant column
+            numbers -= np.array(self.stats.means, numbers.dtype)
+            numbers /= np.where(stddevs > 0, stddevs, 1).astype(numbers.dtype)
+        elif self.config.scale == "limits":
+            low, high = self._list_limits().astype(numbers.dtype).T
+            numbers = (2 * numbers - low - high) / (high - low)
+        matrices = [numbers]
+        vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
+        for name, values in vocabularies:
+            column = read_strings((read_names or block.read_column)(name))
+            column = fold_column(self.config, name, column)
+            if column.null_count and self.config.missing == "refuse":
+                row = pc.index(column.is_null(), True).as_py()
+                raise DataError(
+                    f"{block.locate(row)}: column `{name}` has a missing category: set "
+                    "`missing = mean` or `drop`, or exclude the column"
+                )
+            if self.is_hashed:
+                matrices.append(_hash_categories(name, column)[:, None])
+                continue
+            codes = pc.index_in(column, value_set=pa.array(values, pa.string()))
+            # Missing and unseen values get the code -1, and hence a row of zeros.
+            matrices.append(codes.fill_null(-1).to_numpy().astype(np.float32)[:, None])
+        # Avoid copying the matrix if there is nothing to append.
+        return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
+
+    def _list_limits(self) -> NDArray[np.float64]:
+        """Returns the range that `where` gives each numeric feature, as `[n, 2]`."""
+        ranges = {
+            fold_name(each.column): (each.minimum, each.maximum)
+            for each in self.config.where
+            if isinstance(each, Within) and not each.exclude
+        }
+        limits = []
+        for name, width in zip(self.layout.numbers, self.layout.widths, strict=True):
+            match ranges.get(fold_name(name)):
+                case (int() | float() as low, int() | float() as high) if low < high:
+                    limits += [(low, high)] * max(width, 1)
+                case _:
+                    raise DataError(
+                        f"`scale = limits` needs a range of numbers for the column "
+                        f"`{name}`: add `within(column = ..., minimum = ..., maximum = "
+                        "...)` to `where`, or leave the column out of `inputs`"
+                    )
+        return np.array(limits, float).reshape(-1, 2)
+
+    def expand(self, compact: Any) -> Floats:
+        """Turns compact rows into `[rows, width]`: one-hot categories or tokens."""
+        if self.text:
+            return self.text.tokenize(compact)
+        start = self.layout.numeric_width
+        if self.has_codes or not self.layout.categories:
+            return np.asarray(compact)
+        if self.is_hashed:
+            digits = np.ascontiguousarray(compact[:, start:], "<f4").view(np.uint8)
+            return np.hstack([compact[:, :start], digits], dtype=compact.dtype)
+        inputs = np.zeros((len(compact), self.width), compact.dtype)
+        inputs[:, :start] = compact[:, :start]
+        all_codes = compact[:, start:].T.astype(np.int64)
+        for codes, values in zip(all_codes, self.stats.categories, strict=True):
+            rows = np.flatnonzero(codes >= 0)
+            inputs[rows, start + codes[rows]] = 1
+            start += len(values)
+        return inputs
+
+    def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:
+        """Replaces NaN with the column mean, in place, if the settings allow it."""
+        is_finite = np.isfinite(numbers)
+        if is_finite.all():
+            return
+        is_refused = np.isinf(numbers)
+        problem = f"contains a value that is not finite in fp{8 * numbers.itemsize}"
+        if self.config.missing == "refuse" and not is_refused.any():
+            is_refused = ~is_finite
+            problem = (
+                "has a missing value: set `missing = mean` or `drop`, or exclude it"
+            )
+        if is_refused.any():
+            row, feature_index = np.argwhere(is_refused)[0]
+            name = self.layout.find_column(feature_index)
+            raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
+        # Under `drop` only new rows have gaps, and their outputs are discarded.
+        means = np.array(self.stats.means or 1.0, numbers.dtype)
+        np.copyto(numbers, means, where=~is_finite)
+
+
+def _hash_categories(name: str, column: pa.ChunkedArray) -> Floats:
+    """Returns a hash of each value and the column's name, as the bits of a float32."""
+    if may_contain(column, b":"):  # A time has as many zeros as its file's unit needs.
+        date, time = r"^(\d{4}-\d\d-\d\d)", r"( \d\d:\d\d:\d\d)(?:(\.\d*[1-9])|\.)0*"
+        column = pc.replace_substring_regex(column, date + time, r"\1\2\3")
+        column = pc.replace_substring_regex(column, date + " 00:00:00$", r"\1")
+    hashes = hash_values(column).astype(np.int64) ^ zlib.crc32(name.encode())
+    # Higher bit patterns are infinity and NaNs, which a copy need not preserve.
+    return (hashes % 0x7F800000).astype(np.int32).view(np.float32)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class OneHotRows:
+    """An input matrix that is expanded only for the rows that are read."""
+
+    encoder: InputEncoder
+    compact: Floats
+
+    def __len__(self) -> int:
+        return len(self.compact)
+
+    def __getitem__(self, rows: Any) -> Floats:
+        return self.encoder.expand(self.compact[rows])
+
+
+def read_new_rows(
+    encoder: InputEncoder,
+    blocks: Sequence[RowBlock],
+    kinds: Mapping[str, str],
+    unseen: Counter[str],
+    needs_categories: bool,
+) -> tuple[OneHotRows, NDArray[np.bool_]]:
+    """Encodes rows for inference. Categories unseen in training are encoded as zeros.
+
+    Args:
+        encoder: The preprocessing of training.
+        blocks: The new rows, with their categories as they are stored.
+        kinds: How training read each column. Empty for a run of format 1.
+        unseen: Is increased by the number of unseen values in each column.
+        needs_categories: Whether training left out the rows without a category.
+
+    Returns:
+        All rows, and a mask of those with a gap that training would have left out.
+
+    Raises:
+        DataError: If an input column has invalid values.
+    """
+    layout, missing_values = encoder.layout, encoder.config.missing_values
+    vocabularies = dict(zip(layout.categories, encoder.stats.categories, strict=True))
+
+    def read_names(block: RowBlock, name: str) -> pa.ChunkedArray:
+        with block.wrap_errors(name):
+            column = block.read_column(name)
+            is_typed, column = not is_text(column.type), read_strings(column)
+        known = {value: value for value in vocabularies[name]}
+        if is_typed:  # the number 1 is also the name `1.0`
+            known = {guess_name(v) or v: v for v in known if v} | known
+        is_format_1 = name not in kinds
+        word = HIVE_NULL if name in block.file.constants else block.file.is_csv and "NA"
+        if is_format_1 and word in known:  # it took the words of Spark and R for names
+            column = column.fill_null(word)
+        texts = pa.chunked_array([column.unique().drop_null()])
+        missing = block.file.list_missing(name, missing_values)
+        names = ColumnType("names", "", missing).convert(texts).to_pylist()
+        for index, text in enumerate(texts.to_pylist()):
+            spellings = [names[index]]
+            is_as_trained = kinds.get(name) == "names" or (
+                is_typed and encoder.is_hashed
+            )
+            if not is_as_trained:  # training saw `01` as the number 1
+                guess = names[index] and guess_name(names[index])
+                spellings = [text, names[index], f"{text} 00:00:00", guess]
+                if is_format_1 and not guess and encoder.config.missing == "refuse":
+                    spellings.append(text)  # unseen, since it took no text for missing
+            names[index] = next(
+                (known[s] for s in spellings if s in known), spellings[-1]
+            )
+        column = pc.take(pa.array(names, pa.string()), pc.index_in(column, texts))
+        column = fold_column(encoder.config, name, column)
+        if encoder.is_hashed:
+            return column
+        is_known = pc.is_in(
+            column.drop_null(), pa.array(vocabularies[name], pa.string())
+        )
+        unseen[name] += pc.sum(pc.invert(is_known), min_count=0).as_py()
+        return column
+
+    rows, gaps, drops = [], [], encoder.config.missing == "drop"
+    for block in blocks:
+        numbers = read_features(block, layout)
+        columns = {name: read_names(block, name) for name in layout.categories}
+        gaps.append(np.isnan(numbers).any(axis=1) & drops)
+        for column in columns.values() if drops or needs_categories else ():
+            gaps[-1] |= column.is_null().to_numpy()
+        rows.append(encoder.encode(block, numbers, columns.__getitem__))
+    return OneHotRows(encoder, np.concatenate(rows)), np.concatenate(gaps)

@@ -1,0 +1,172 @@
+"""Reads the further columns of a study: events, offsets and clusters.
+
+It also finds the values that their use rules out, such as a negative time.
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.sums import get_terms
+from diamond.dsl.vocabulary.transforms import Log
+from diamond.runtime.data.dataset import (
+    CLUSTER,
+    EVENT,
+    OFFSET,
+    Batch,
+    fold_name,
+    format_value,
+)
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import MISSING_WORDS
+from diamond.runtime.tables.files.columns import Floats, read_numbers, read_strings
+from diamond.runtime.tables.files.source import RowBlock, count_rows
+from diamond.runtime.tables.values import select_names
+from diamond.runtime.tables.wildcards import select_columns
+
+
+class RoleReader(NamedTuple):
+    """Reads what a model gets as `rows.roles`.
+
+    Attributes:
+        config: Table settings.
+        clusters: For each block, the index of each row's `group`, if errors need it.
+        amount: What the target is if it cannot be negative, such as "time".
+    """
+
+    config: Table
+    clusters: Sequence[NDArray[np.int32]] = ()
+    amount: str | None = None
+
+    @property
+    def names(self) -> list[str]:
+        """The columns that `read` needs."""
+        config = self.config
+        return list(filter(None, (config.event, config.offset, config.exposure)))
+
+    def make_empty_batch(self) -> Batch:
+        """Returns what `read` would for no rows."""
+        batch: Batch = {CLUSTER: self.clusters[0][:0]} if self.clusters else {}
+        if self.config.event:
+            batch[EVENT] = np.empty(0)
+        if self.config.offset or self.config.exposure:
+            batch[OFFSET] = np.empty(0)
+        return batch
+
+    def read(self, piece: RowBlock, block_index: int, rows: slice) -> Batch:
+        """Reads a piece, which is `rows` of a block, or raises `DataError`."""
+        batch = self.make_empty_batch()
+        if CLUSTER in batch:
+            batch[CLUSTER] = self.clusters[block_index][rows]
+        if EVENT in batch:
+            batch[EVENT] = read_events(piece, self.config).astype(np.float64)
+        if OFFSET in batch:
+            batch[OFFSET] = read_offsets(piece, self.config)
+        return batch
+
+    def check_targets(self, block: RowBlock, name: str, targets: Floats) -> None:
+        """Raises `DataError` for a negative time or count."""
+        if self.amount:
+            problem = f"but a {self.amount} cannot be negative"
+            _refuse_rows(block, name, targets < 0, problem)
+
+
+def check_logarithms(
+    blocks: Sequence[RowBlock], numbers: Sequence[str], model: object
+) -> None:
+    """Raises `DataError` at a value that a `log` of the model's `terms` cannot take."""
+    logs = (term for term in get_terms(model) if isinstance(term, Log))
+    advice = "give `log` a `plus`, list it in `missing_values`, or filter with `where`"
+    for term, block in itertools.product(logs, blocks):
+        for name in select_columns([term.column], numbers):
+            with block.wrap_errors(name):
+                values = read_numbers(block.read_column(name), np.float64) + term.plus
+            _refuse_rows(block, name, values <= 0, "which has no logarithm", advice)
+
+
+def number_clusters(blocks: Sequence[RowBlock], name: str) -> list[NDArray[np.int32]]:
+    """Numbers the values of a column. Unlike hashes, no two numbers are the same."""
+    columns = [read_strings(read_complete(block, name)) for block in blocks]
+    texts = pa.chunked_array([chunk for column in columns for chunk in column.chunks])
+    codes = pc.index_in(texts, texts.unique()).to_numpy()
+    return np.split(codes, np.cumsum(count_rows(blocks))[:-1])
+
+
+def read_complete(block: RowBlock, name: str) -> pa.ChunkedArray:
+    """Reads a column, or raises `DataError` at its first missing value."""
+    column = block.read_column(name)
+    if (row := pc.index(column.is_null(nan_is_null=True), True).as_py()) >= 0:
+        raise DataError(
+            f"{block.locate(row)}: column `{name}` has missing values: fill them in, "
+            "or set `missing = drop`"
+        )
+    return column
+
+
+def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
+    """Returns whether each row has had the event, or raises `DataError`."""
+    name, value = config.event, config.event_class
+    assert name is not None
+    if not isinstance(value, str):
+        codes = _read_finite(block, name)
+        if value is None:
+            is_other = (codes != 0) & (codes != 1)
+            advice = "say which value is the event, with `event_class`"
+            _refuse_rows(block, name, is_other, "expected 0 or 1", advice)
+        return np.asarray(codes == (1 if value is None else value))
+    column = read_strings(read_complete(block, name))
+    names = column.unique().to_pylist()
+    events = select_names([value], names)
+    # `None` is a likely word for no event.
+    doubtful = {*map(fold_name, (*MISSING_WORDS, "?", value))} - {"none"}
+    if unclear := [x for x in names if x not in events and fold_name(x) in doubtful]:
+        advice = f"write it as `{value}`, or list it in `missing_values`"
+        problem = "which would count as no event"
+        _refuse_rows(block, name, mark_names(column, unclear), problem, advice)
+    return mark_names(column, events)
+
+
+def read_offsets(block: RowBlock, config: Table) -> Floats:
+    """Returns the `offset` plus the logarithm of the `exposure`."""
+    offsets = np.zeros(block.num_rows)
+    if config.offset:
+        offsets += _read_finite(block, config.offset)
+    if name := config.exposure:
+        exposures = _read_finite(block, name)
+        _refuse_rows(block, name, exposures <= 0, "but an exposure must be positive")
+        offsets += np.log(exposures)
+    return offsets
+
+
+def mark_names(column: pa.ChunkedArray, names: Sequence[str]) -> NDArray[np.bool_]:
+    """Returns whether each text is one of `names`."""
+    return np.asarray(pc.is_in(column, pa.array(names, pa.string())).to_numpy())
+
+
+def _read_finite(block: RowBlock, name: str) -> Floats:
+    with block.wrap_errors(name):
+        numbers = read_numbers(read_complete(block, name), np.float64)
+    _refuse_rows(block, name, np.isinf(numbers), "which is not finite")
+    return numbers
+
+
+def _refuse_rows(
+    block: RowBlock,
+    name: str,
+    is_refused: NDArray[np.bool_],
+    problem: str,
+    advice: str = "correct it, list it in `missing_values`, or filter with `where`",
+) -> None:
+    if is_refused.any():
+        row = int(is_refused.argmax())
+        value = shorten(format_value(block.read_column(name)[row].as_py()))
+        raise DataError(
+            f"{block.locate(row)}: column `{name}` has `{value}`, {problem}: {advice}"
+        )

@@ -1,0 +1,237 @@
+"""Tables at several sites: merges the scans of separate files, or deals out one."""
+
+import functools
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import ByColumn
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.registry import term_name
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data.dataset import Dataset, LogFn, format_numbering, no_log
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.sites.flow import Flow, make_flow
+from diamond.runtime.data.sites.partition import partition_dataset
+from diamond.runtime.data.source import OpenSite, Source
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.columns import read_strings
+from diamond.runtime.tables.files.digests import load_or_compute
+from diamond.runtime.tables.open import ScannedTable, scan_table
+from diamond.runtime.tables.rows.examples import choose_class_encoding
+from diamond.runtime.tables.rows.roles import mark_names
+from diamond.runtime.tables.rows.stats import merge_stats
+from diamond.runtime.tables.scans import (
+    ColumnLayout,
+    Profile,
+    Remarks,
+    Scan,
+    TableStats,
+    align_scan,
+    compare_layouts,
+    to_scan,
+)
+from diamond.runtime.tables.sites.moments import pool_stats
+from diamond.runtime.tables.sites.profile import make_profile
+
+MAX_LISTED_SITES = 8
+
+
+def disclose(table: ScannedTable) -> Scan:
+    """Returns what other sites need of this table to encode their rows alike.
+
+    Raises:
+        DataError: If the targets are no classes, so that they need not leave.
+    """
+    targets = tuple(target for target, _ in table.stats.target_counts)
+    if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
+        raise DataError(f"the target `{table.layout.target}` is not finite")
+    if table.has_probabilities:
+        targets = (0.0, 0.5, 1.0)  # says no more than that
+    elif len(targets) > 2:  # Fewer may be what other sites make valid.
+        # Whether a class index is plausible depends on the rows of all sites.
+        choose_class_encoding(
+            table.layout.target, targets, table.options.loss, sys.maxsize
+        )
+    # Others need only know whether a class is trained on, to warn if none does.
+    counts = dict(table.stats.target_counts)
+    is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
+    stats = table.stats._replace(target_counts=is_trained)
+    scan = Scan(table.layout, stats, Remarks(list(table.unmatched), table.declarations))
+    if table.options.is_private:  # The columns' means would have no noise.
+        return scan
+    if not table.is_large:
+        return scan._replace(profile=make_profile(table))
+    key = table.config, table.layout, table.stats, table.reading, table.min_rows
+    measure = functools.partial(make_profile, table)
+    profile = load_or_compute(table.options.root, table.blocks, key, measure)
+    return scan._replace(profile=Profile(*profile))
+
+
+def agree(
+    scheme: Scheme,
+    tables: Mapping[int, ScannedTable],
+    values: Sequence[Any],
+    is_whole: bool,
+) -> OpenSite:
+    """Returns a function that opens a site's table with the statistics of all sites.
+
+    See `Source` for the arguments.
+    """
+    scans = {site: to_scan(value) for site, value in enumerate(values) if value}
+    layout = scans[min(scans)].layout
+    tables = {site: _adopt_columns(table, layout) for site, table in tables.items()}
+    stats = _merge_sites(tables[min(tables)], scans, is_whole, is_masked(scheme))
+
+    def open_site(site: int, log: LogFn) -> Dataset:
+        table = tables[site]
+        for error in table.unmatched.values():  # The site may spell a value otherwise.
+            table.options.log(f"warning: at site {site}, {error}")
+        return table.open(log, stats)
+
+    return open_site
+
+
+def _adopt_columns(table: ScannedTable, layout: ColumnLayout) -> ScannedTable:
+    """Returns a table with its columns in the order and case of the first site's."""
+    aligned = align_scan(Scan(table.layout, table.stats), layout).layout
+    if table.layout == layout or aligned != layout:
+        return table
+    inputs = *layout.numbers, *layout.categories
+    config = replace(table.config, inputs=inputs, categories=layout.categories)
+    again = scan_table(config, replace(table.options, log=no_log))
+    return again._replace(
+        options=table.options, min_rows=table.min_rows, is_withheld=table.is_withheld
+    )
+
+
+def _merge_sites(
+    table: ScannedTable, scans: Mapping[int, Scan], is_whole: bool, is_masked: bool
+) -> TableStats:
+    """Merges the statistics of all sites.
+
+    Args:
+        table: The table of a local site.
+        scans: The scan of each site that takes part.
+        is_whole: Whether each site has sent its own scan.
+        is_masked: Whether to add up the moments as masked sums do, for the same bits.
+
+    Raises:
+        DataError: If the sites have different columns, or none has a stated value.
+    """
+    first_site = min(scans)
+    site_stats, declarations, unmatched = [], list[Any](), table.unmatched
+    for site, scan in scans.items():
+        if difference := compare_layouts(scan, scans[first_site], first_site):
+            raise DataError(f"site {site} {difference}")
+        site_stats.append(align_scan(scan, scans[first_site].layout).stats)
+        if bool(scan.stats.counts) != bool(table.stats.counts):
+            raise DataError(f"site {site} sent other statistics than are needed")
+        unmatched = {k: x for k, x in unmatched.items() if k in scan.remarks.unmatched}
+        declarations += scan.remarks.declarations
+    merged = functools.reduce(merge_stats, site_stats)
+    if is_masked:
+        totals = pool_stats([*scans.values()])
+        names = "counts", "means", "sum_squares", "total_weight"
+        merged = merged._replace(**{name: getattr(totals, name) for name in names})
+    pooled = table._replace(
+        stats=merged, declarations=declarations, unmatched=unmatched
+    )
+    return pooled.settle_stats(is_whole=is_whole)
+
+
+def open_whole(table: ScannedTable, options: ReadOptions, num_sites: int) -> Dataset:
+    """Opens a table, and deals its rows to sites if the options have a partition."""
+    partition, log = options.partition, options.log
+    if partition is None:
+        return table.open(log)
+    if table.is_large:
+        raise DataError(
+            f"`partition = {term_name(partition)}` cannot split a table that is large "
+            "enough to be streamed: write separate files for each site and use "
+            "`partition = files`"
+        )
+    values, site_of_row = list[str](), None
+    if isinstance(partition, ByColumn):
+        values, site_of_row = _factorize_column(table, partition.name)
+        if len(values) != num_sites:
+            raise DataError(
+                f"column `{partition.name}` has {len(values):,} distinct values for "
+                f"{num_sites} sites, expected one value per site: set the size of the "
+                f"mesh axis to {len(values)}, or use `partition = even`"
+            )
+        log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
+    data = partition_dataset(
+        table.open_in_memory(log), partition, num_sites, site_of_row
+    )
+    if table.roles.clusters:
+        _check_clusters(table.config, np.concatenate(table.roles.clusters), data)
+    if not data.fingerprint.flow:
+        return data
+    flow = _count_flows(table, data, values)
+    return replace(data, fingerprint=replace(data.fingerprint, flow=flow))
+
+
+TABLES = Source(scan_table, open_whole, disclose, agree)
+
+
+def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Integers]:
+    """Returns a column's sorted distinct values and each row's index into them.
+
+    Raises:
+        DataError: If the column has missing values.
+    """
+    chunks = []
+    for block in table.blocks:
+        column = read_strings(block.read_column(name))
+        if column.null_count:
+            raise DataError(f"{block.file.path}: column `{name}` has missing values")
+        chunks += column.chunks
+    column = pa.chunked_array(chunks)
+    values = column.unique().to_pylist()
+    # Sort numeric IDs by value, so that "9" precedes "10".
+    are_numbers = all(value.isdecimal() for value in values)
+    values.sort(key=int if are_numbers else None)
+    codes = pc.index_in(column, value_set=pa.array(values))
+    return values, codes.to_numpy().astype(np.int64)
+
+
+def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
+    """Refuses a group at two sites, which would count as two clusters."""
+    own = [np.unique(clusters[site.train_rows]) for site in data.datasets.values()]
+    if np.bincount(np.concatenate(own)).max() > 1:
+        raise DataError(
+            f"the `partition` puts rows of one `{config.group}` at several sites, but "
+            "clustered errors need each group at one: partition by files or by a "
+            "column that keeps groups together"
+        )
+
+
+def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[Flow]:
+    """Counts the rows of each site, whose value in a partition's column is given."""
+    cohort, partition = table.cohort, table.config.partition
+    left_out = [Counter[str]() for _ in data.datasets]
+    if isinstance(partition, ByColumn) and cohort.left_out:
+        for block in cohort.blocks:
+            verdict = cohort.judge(block)
+            column = read_strings(block.read_column(partition.name))
+            for site, value in enumerate(values):
+                left_out[site] += verdict.count_left_out(mark_names(column, [value]))
+    by_block = list(table.iter_events(data.fingerprint.preprocessing["classes"]))
+    events = [np.concatenate(by_block)] if by_block else []
+    flows = []
+    for site, own in data.datasets.items():
+        counts = {"held_out": len(own.held_out_rows), "used": len(own.train_rows)}
+        used = (x[own.train_rows] for x in events)
+        flows.append(make_flow(site, counts | left_out[site], used, table.is_withheld))
+    if rest := Counter(cohort.left_out) - sum(left_out, Counter[str]()):
+        flows.append(make_flow(None, rest, (x[:0] for x in events), table.is_withheld))
+    return flows

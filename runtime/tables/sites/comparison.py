@@ -1,0 +1,160 @@
+"""Sets the sites' tables side by side before training, from their scans alone."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from diamond.dsl.diagnostics.wording import escape_text, format_table, shorten
+from diamond.runtime.data.dataset import LogFn, fold_name, format_value
+from diamond.runtime.tables.scans import to_scan
+from diamond.runtime.tables.sites import meanings
+from diamond.runtime.tables.wildcards import select_columns
+
+WAY_OUT = (
+    "give the site's codes and units in its description of its data "
+    "(--site-data), or, if the difference is real, list the column in "
+    "`may_differ` of the scheme's table"
+)
+MAX_LABELS = 100  # More are identifiers, which sites need not share.
+MAX_GAP_POINTS = 30  # between two sites' percentages of missing values
+MAX_LINES, SITES_PER_TABLE = 30, 4
+
+
+class Column(NamedTuple):
+    """What one site says of one column. See `Profile` for `gaps` and `scale`."""
+
+    labels: meanings.Labels = frozenset()
+    gaps: int | None = 0
+    scale: meanings.Scale = ()
+
+    def is_unlike(self, other: "Column") -> bool:
+        """Returns whether the scales or the shares of missing values are far apart."""
+        scales = self.scale, other.scale
+        if all(scales) and meanings.are_far_apart(*scales):
+            return True
+        if self.gaps is None or other.gaps is None:
+            return False
+        return abs(self.gaps - other.gaps) > MAX_GAP_POINTS
+
+    def __str__(self) -> str:
+        parts = [format_labels(self.labels)]
+        if self.scale:
+            parts.append("{:g} (sd {:g})".format(*self.scale))
+        if self.gaps != 0:
+            parts.append(f"{self.gaps} % missing" if self.gaps else "some missing")
+        return "; ".join(filter(None, parts)) or "-"
+
+
+class Difference(NamedTuple):
+    """A phrase to follow "site N". It is grave if it points to another meaning."""
+
+    site: int
+    column: str
+    phrase: str
+    is_grave: bool = False
+
+
+def format_differences(
+    differences: Sequence[Difference], label: Callable[[int], str] = str
+) -> list[str]:
+    """Returns a line for each of the first few. `label` may add a site's name."""
+    lines = [f"site {label(x.site)} {x.phrase}" for x in differences[:MAX_LINES]]
+    if num_hidden := len(differences) - len(lines):
+        lines.append(f"the sites differ in {num_hidden:,} more ways")
+    return [*map(escape_text, lines)]
+
+
+def format_labels(labels: meanings.Labels) -> str:
+    """Lists the first few labels."""
+    listing = ", ".join(shorten(label, 16) for label in sorted(labels)[:4])
+    return listing + f" and {len(labels) - 4:,} more" * (len(labels) > 4)
+
+
+def tabulate(scans: Mapping[int, Any]) -> dict[str, dict[int, Column]]:
+    """Returns each column by site, under the name that the first site gives it."""
+    columns: dict[str, dict[int, Column]] = {}
+    for site, value in scans.items():
+        layout, stats, _, (gaps, scales) = to_scan(value)
+        labels = dict(zip(layout.categories, stats.categories, strict=True))
+        labels[layout.target] = tuple(format_value(x) for x, _ in stats.target_counts)
+        spellings = {fold_name(name): name for name in columns}
+        for name in filter(None, dict.fromkeys([*layout.numbers, *labels, *scales])):
+            key = name if name in columns else spellings.get(fold_name(name), name)
+            columns.setdefault(key, {})[site] = Column(
+                frozenset(labels.get(name, ())), gaps.get(name, 0), scales.get(name, ())
+            )
+    return columns
+
+
+def compare_sites(
+    scans: Mapping[int, Any], config: Any, log: LogFn, label: Callable[[int], str] = str
+) -> tuple[list[Difference], list[Difference]]:
+    """Shows the comparison, and returns what stops a new study and what warns."""
+    columns = tabulate(dict(sorted(scans.items())))
+    patterns = getattr(config, "may_differ", ())
+    accepted = select_columns(patterns, columns)
+    differences = [x for name in columns for x in _compare(name, columns[name])]
+    unusual = {each.column for each in differences}
+    shown = sorted(columns, key=lambda name: name not in unusual)[:MAX_LINES]
+    lines = ["the sites' tables:"]
+    for start in range(0, len(scans), SITES_PER_TABLE):
+        sites = sorted(scans)[start : start + SITES_PER_TABLE]
+        rows = [["site", *map(label, sites)]]
+        rows.append(["rows", *(f"{to_scan(scans[x]).stats.num_rows:,}" for x in sites)])
+        for name in shown:
+            rows.append([name, *(str(columns[name].get(x, "-")) for x in sites)])
+        lines += format_table(rows)
+    if num_hidden := len(columns) - len(shown):
+        lines.append(f"and {num_hidden:,} more columns")
+    if any(each.scale for name in shown for each in columns[name].values()):
+        lines.append("means and sd are rough: the outer 2 % at each end are clipped")
+    log("\n  ".join(map(escape_text, lines)))
+    for pattern in patterns:
+        if not select_columns([pattern], columns):
+            log(f"warning: `may_differ` names `{pattern}`, which is not compared")
+    differences = [each for each in differences if each.column not in accepted]
+    doubts = [each for each in differences if not each.is_grave]
+    for line in format_differences(doubts, label):
+        log(f"warning: {line}")
+    return [each for each in differences if each.is_grave], doubts
+
+
+def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool]:
+    """Returns a test of whether two sites mean other things by this column."""
+    label_sets = {column.labels for column in by_site.values()}
+
+    def conflict(a: Column, b: Column) -> bool:
+        if a.scale and b.scale:
+            return meanings.have_other_units(a.scale, b.scale)
+        if a.labels == b.labels or max(len(a.labels), len(b.labels)) > MAX_LABELS:
+            return False
+        elsewhere = frozenset[str]().union(*label_sets - {a.labels, b.labels})
+        return meanings.have_other_codes(a.labels, b.labels, elsewhere)
+
+    return conflict
+
+
+def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
+    conflict = make_judge(by_site)
+    rivals = {
+        site: [other for other in by_site if conflict(own, by_site[other])]
+        for site, own in by_site.items()
+    }
+    # Of two sites in conflict, the one with fewer rivals is right, or else the first.
+    ranking = sorted(by_site, key=lambda x: (not by_site[x].scale, len(rivals[x])))
+    admitted: list[int] = []
+    for site in ranking:
+        own = by_site[site]
+        winners = [other for other in admitted if other in rivals[site]]
+        if not winners:
+            admitted.append(site)
+        other = (winners or ranking)[0]
+        usual = by_site[other]
+        phrase = f"has `{name}` as {own}, but site {other} as {usual}"
+        elsewhere = (by_site[x].labels for x in by_site if x != site)
+        alone = own.labels.difference(*elsewhere)
+        if winners or own.is_unlike(usual):
+            advice = "" if winners else ": check its unit and its missing values"
+            yield Difference(site, name, phrase + advice, is_grave=bool(winners))
+        elif alone and not rivals[site] and len(own.labels) <= MAX_LABELS:
+            phrase = f"is the only one with {format_labels(alone)} in `{name}`"
+            yield Difference(site, name, phrase)

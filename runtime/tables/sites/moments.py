@@ -1,0 +1,91 @@
+"""The moments of a table's scan as numbers that add up over sites, for masked sums.
+
+Fractions keep the sums of squares exact, so that subtracting the mean loses nothing.
+"""
+
+import json
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from typing import Any
+
+from diamond.runtime.tables.scans import (
+    ColumnLayout,
+    Scan,
+    TableStats,
+    align_scan,
+    to_scan,
+)
+from diamond.runtime.tables.sites import meanings
+
+
+def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
+    """Returns a scan's weight, and each feature's count, sum and sum of squares."""
+    stats = align_scan(to_scan(value), layout).stats
+    sums = [Fraction(stats.total_weight)]
+    for moments in zip(stats.counts, stats.means, stats.sum_squares, strict=True):
+        count, mean, squares = map(Fraction, moments)
+        sums += [count, count * mean, squares + count * mean**2]
+    return sums
+
+
+def blank_scan(value: Any) -> Scan:
+    """Returns a scan with only its names and its numbers of rows."""
+    layout, stats, remarks, _ = to_scan(value)
+    zeros = [(0.0, 0.0, 0.0)] * len(stats.counts)
+    return Scan(layout, _replace_moments(stats, 0.0, zeros), remarks)
+
+
+def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
+    """Returns the JSON of scans of which the first has the rows and moments of all."""
+    blanks = list(map(blank_scan, values))
+    stats = [scan.stats._replace(num_rows=0, num_train=0) for scan in blanks]
+    stats[0] = _replace_moments(stats[0], totals[0], _to_moments(totals))._replace(
+        num_rows=sum(scan.stats.num_rows for scan in blanks),
+        num_train=sum(scan.stats.num_train for scan in blanks),
+    )
+    scans = [scan._replace(stats=own) for scan, own in zip(blanks, stats, strict=True)]
+    return list(json.loads(json.dumps(scans)))
+
+
+def pool_stats(scans: Sequence[Scan]) -> TableStats:
+    """Returns the totals that masked sites get, for a simulation with the same bits."""
+    sums = [list_sums(scan, scans[0].layout) for scan in scans]
+    totals = [sum(x, Fraction()) for x in zip(*sums, strict=True)]
+    return to_scan(put_totals(scans, totals)[0]).stats
+
+
+def _replace_moments(
+    stats: TableStats, weight: float | Fraction, moments: Sequence[Sequence[float]]
+) -> TableStats:
+    """Sets the total weight, and each feature's count, mean and squared deviations."""
+    counts, means, squares = (tuple(each[i] for each in moments) for i in range(3))
+    stats = stats._replace(counts=counts, means=means, sum_squares=squares)
+    return stats._replace(total_weight=float(weight))
+
+
+def find_unlike_columns(
+    layout: ColumnLayout, own: Sequence[Fraction], totals: Sequence[Fraction]
+) -> Iterator[tuple[str, str]]:
+    """Yields each column whose scale is far from the other sites', with a phrase."""
+    others = [total - x for total, x in zip(totals, own, strict=True)]
+    widths = zip(layout.numbers, layout.widths, strict=True)
+    names = [x for name, width in widths for x in [""] * width or [name]]
+    # Without scaling, a table has no moments.
+    for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=False):
+        if name and all(count > 1 and squares > 0 for count, _, squares in pair):
+            a, b = ([mean, (squares / count) ** 0.5] for count, mean, squares in pair)
+            if meanings.have_other_units(a, b) or meanings.are_far_apart(a, b):
+                here, there = ("{:.4g} (sd {:.2g})".format(*x) for x in (a, b))
+                yield name, f"`{name}` as {here}, but the others together as {there}"
+
+
+def _to_moments(sums: Sequence[Fraction]) -> list[tuple[float, float, float]]:
+    """Returns each feature's count, mean and sum of squared deviations."""
+    moments = []
+    for start in range(1, len(sums), 3):
+        count, total, squares = sums[start : start + 3]
+        mean = total / (count or 1)
+        moments.append(
+            (float(count), float(mean), max(float(squares - total * mean), 0.0))
+        )
+    return moments

@@ -1,0 +1,77 @@
+"""Measures the gaps and scales by which sites are compared. Training uses neither."""
+
+import functools
+import math
+from collections import Counter
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.runtime.data.row_tally import RowTally
+from diamond.runtime.tables.files.columns import read_numbers
+from diamond.runtime.tables.open import ScannedTable
+from diamond.runtime.tables.rows.conditions import mark_gaps
+from diamond.runtime.tables.rows.stats import make_held_out_mask
+from diamond.runtime.tables.scans import MAX_VALUE, Profile, list_measured
+
+TAIL = 0.02  # the share of values at each end that is winsorized
+MIN_SCALE_ROWS = 10  # Fewer say too little about a unit.
+MAX_SCALE_ROWS = 1_000_000  # Of a longer table, evenly spaced blocks are measured.
+
+
+def make_profile(table: ScannedTable) -> Profile:
+    """Returns what the table's policy lets it say."""
+    gaps, config = _measure_gaps(table), table.config
+    stride = math.ceil(table.stats.num_rows / MAX_SCALE_ROWS)
+    sample = table._replace(blocks=table.blocks[::stride])
+    masks = [
+        make_held_out_mask(index * stride, block, config, table.split)
+        for index, block in enumerate(sample.blocks)
+    ]
+    is_train, scales = ~np.concatenate(masks), {}
+    read_row = functools.cache(sample.make_row_reader()) if table.min_rows > 1 else str
+    for name in list_measured(table.layout, config.exposure):
+        tally = RowTally(max(table.min_rows, MIN_SCALE_ROWS), read_row)
+        if scale := _measure_scale(sample, name, is_train, tally):
+            scales[name] = scale
+    return Profile(gaps, scales)
+
+
+def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
+    cohort, gaps = table.cohort, Counter[str]()
+    num_incomplete = cohort.left_out.get("incomplete", 0)
+    if num_incomplete:
+        for block in cohort.blocks:
+            gaps += cohort.judge(block).gaps
+    if table.config.missing == "mean":
+        for block in table.blocks:
+            for name in table.layout.names:
+                gaps[name] += int(mark_gaps(block.read_column(name)).sum())
+    total, shares = table.stats.num_rows + num_incomplete, dict[str, int | None]()
+    for name in filter(gaps.get, table.layout.names):
+        counts = gaps[name], total - gaps[name], num_incomplete - gaps[name]
+        is_rare = any(map(table.is_withheld, counts))
+        shares[name] = None if is_rare else max(round(100 * gaps[name] / total), 1)
+    return shares
+
+
+def _measure_scale(
+    table: ScannedTable, name: str, is_train: NDArray[np.bool_], tally: RowTally
+) -> list[float] | None:
+    parts = []
+    for block in table.blocks:
+        with block.wrap_errors(name):
+            parts.append(read_numbers(block.read_column(name), np.float64))
+    column = np.concatenate(parts)
+    rows = np.flatnonzero(is_train & (abs(column) < MAX_VALUE))
+    if not len(values := column[rows]):
+        return None
+    # An outlier must neither pass for another unit, nor show through.
+    ordered, tail = np.sort(values), math.ceil((len(values) - 1) * TAIL)
+    values = values.clip(ordered[tail], ordered[-1 - tail])
+    # If all but a few rows have one value, the moments would give those rows away.
+    distinct, counts = np.unique(values, return_counts=True)
+    tally.add(name, rows[values != distinct[counts.argmax()]])
+    if name in tally.list_small():
+        return None
+    return [float(f"{values.mean():.4g}"), float(f"{values.std():.2g}")]

@@ -1,0 +1,78 @@
+"""`auroc` over private sites, each of which counts its examples in bins of scores."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
+from diamond.runtime.tasks.targets import to_classes
+from diamond.runtime.training.evaluation.bins import (
+    NUM_SCORE_BINS,
+    Array,
+    bound_auroc,
+    check_total,
+    count_by_label,
+)
+
+# Of log odds. They are finest near 0, and still part a chance of 1e-10 from 1e-11.
+_EDGES = np.sinh(np.linspace(-4, 4, NUM_SCORE_BINS - 1))
+
+
+class BinnedAuroc(NamedTuple):
+    """Counts the examples of one site, with at least `min_rows` behind each count."""
+
+    loss: CrossEntropy | BinaryCrossEntropy
+    num_outputs: int
+    min_rows: int
+
+    @property
+    def layout(self) -> tuple[str, tuple[int, ...]]:
+        """That of the counts, for each curve. Two classes have the same one."""
+        is_pair = isinstance(self.loss, CrossEntropy) and self.num_outputs == 2
+        return "uint32", (1 if is_pair else self.num_outputs, 2, 2, NUM_SCORE_BINS)
+
+    def mark_targets(self, targets: Array) -> Array:
+        """Returns `[examples, outputs]` of 1 or 0, and -1 for an ignored example.
+
+        Raises:
+            DataError: If a count would stand on too few examples.
+        """
+        shape = len(targets), self.num_outputs
+        if isinstance(self.loss, BinaryCrossEntropy):
+            labels = 1 * (targets.reshape(shape) > 0.5)
+        else:
+            ignore = self.loss.ignore
+            classes = np.asarray(to_classes(jnp.asarray(targets), shape, ignore))
+            labels = 1 * (classes[:, None] == np.arange(self.num_outputs))
+            labels[(classes < 0) | (classes == ignore)] = -1
+        advice = "raise `held_out`, or remove `auroc`"
+        for size in np.ravel([np.sum(labels == label, axis=0) for label in (0, 1)]):
+            check_total(size, self.min_rows, "held-out examples of a class", advice)
+        return np.asarray(labels)
+
+    def tally(self, logits: Array, targets: Array) -> Array:
+        """Returns the counts that leave the site."""
+        labels, (dtype, shape) = self.mark_targets(targets), self.layout
+        scores = logits.reshape(labels.shape).astype(np.float64)
+        if isinstance(self.loss, CrossEntropy):  # each class against all others
+            scores -= np.logaddexp.reduce(scores, axis=1, keepdims=True)
+            with np.errstate(divide="ignore"):
+                scores -= np.log(-np.expm1(scores))
+        bins = np.searchsorted(_EDGES, scores)
+        curves = range(shape[0])
+        counts = [
+            count_by_label(bins[:, k], labels[:, k], self.min_rows) for k in curves
+        ]
+        return np.array(counts, dtype)
+
+
+def report_auroc(by_site: Sequence[Array]) -> dict[str, float]:
+    """Returns the mean area of the curves that have both labels, with its bound."""
+    curves = np.array(by_site, np.float64).sum(axis=0) if by_site else ()
+    areas = [bound_auroc(counts) for counts in curves if counts.sum(-1).all()]
+    if not areas:
+        return {}
+    area, bound = np.mean(areas, axis=0).tolist()
+    return {"auroc": area, "auroc_error_bound": bound}

@@ -1,0 +1,211 @@
+"""Per-site evaluation for federated training.
+
+A site is a replica with its own examples, such as one hospital. An average can hide a
+site on which the model does badly, so metrics are reported both overall and per site.
+If every process can read all sites' data, the engine evaluates it directly. Otherwise
+each process evaluates its own sites, and only sums of metrics leave the process.
+"""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.task import PREDICTED, Task
+from diamond.dsl.vocabulary import Auroc, BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.data import Batch, Dataset
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.processes import Peers
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.training.engine import Evaluation, as_misfit
+from diamond.runtime.training.evaluation.binned_auroc import BinnedAuroc, report_auroc
+from diamond.runtime.training.metrics import Metrics
+
+
+class Sums(NamedTuple):
+    """The totals of a site's metrics over its held-out examples."""
+
+    totals: Metrics
+    num_examples: int
+    bins: Sequence[Any] = ()  # the counts of `BinnedAuroc`, if it is used
+
+
+ROWS_WITHOUT_BATCH = 4096
+MeasureFn = Callable[[Any, Batch, Integers], Sums]  # `(params, examples, rows)`
+
+
+def evaluate_by_site(
+    evaluate_parts: Callable[[Sequence[Integers]], list[Metrics]],
+    data: Dataset,
+    task: Task,
+) -> Evaluation:
+    """Evaluates held-out examples that this process has all of.
+
+    There are no metrics by site without sites, or for a joint (e.g. contrastive) loss,
+    which couples the examples of a batch.
+
+    Args:
+        evaluate_parts: Returns the metrics of all, and then of each list of rows.
+        data: Tells the rows of each site.
+        task: The model with its loss and metrics.
+    """
+    site_rows: Sequence[Integers] = ()
+    if isinstance(data, SiteDataset) and not task.is_joint:
+        site_rows = data.held_out_by_site()
+    parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
+    with as_misfit("the held-out examples"):
+        overall, *results = evaluate_parts(list(parts.values()))
+    by_site = dict(zip(parts, results, strict=True))
+    return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
+
+
+def open_private_sites(
+    program: Program, data: Dataset, peers: Peers
+) -> Callable[[Any, Batch], Evaluation] | None:
+    """Returns an evaluation of `(params, examples)` by sums, if the data needs one.
+
+    Raises:
+        InvalidSchemeError: As for `choose_bins`.
+    """
+    if not (isinstance(data, SiteDataset) and data.evaluates_by_site):
+        return None
+    measure = make_site_measure(program, choose_bins(program, data))
+    return partial(_evaluate_federated, program.task, data, measure, peers)
+
+
+def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
+    """Returns how private sites count for `auroc`, or None if sums are all they need.
+
+    Raises:
+        InvalidSchemeError: If a metric needs the examples of all sites in one place.
+    """
+    task, train = program.task, program.scheme.train
+    if not count_held_out(data):
+        return None
+    if task.is_joint:
+        raise InvalidSchemeError(
+            "the loss compares examples across sites, but each site's data is private: "
+            "set `held_out = 0`"
+        )
+    if task.score is None:
+        return None
+    outputs = jax.eval_shape(
+        task.measure, trace_model_state(task), data.example_shapes()
+    )
+    if (
+        isinstance(data, SiteDataset)
+        and isinstance(train.loss, CrossEntropy | BinaryCrossEntropy)
+        and task.predictions is not None  # The loss is the scheme's.
+        and Auroc() in train.metrics
+        and set(task.scored_names) <= {"auroc", "accuracy"}
+        and getattr(logits := outputs[PREDICTED], "ndim", 0) in (1, 2)
+    ):
+        return BinnedAuroc(train.loss, logits.size // len(logits), data.min_rows)
+    raise InvalidSchemeError(
+        "`metrics` needs the examples of all sites, but each site's data is private: "
+        "set `held_out = 0`, or remove `metrics`; only `auroc` works from counts, for "
+        "a classifier with a built-in loss and a `partition`"
+    )
+
+
+def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn:
+    """Returns a function that sums `Task.measure` over some rows of the examples."""
+    measure = program.executables.measure_locally
+    regime = find_regime(program.scheme.model)
+    batch_size = (
+        ROWS_WITHOUT_BATCH if regime.step_reads_all_rows else program.plan.batch
+    )
+    device = program.mesh.local_devices[0] if regime.is_on_host else None
+
+    def sum_metrics(params: Any, examples: Batch, rows: Integers) -> Sums:
+        totals: Metrics = defaultdict(float)
+        logits = []
+        for start in range(0, len(rows), batch_size):
+            chunk = rows[start : start + batch_size]
+            batch = {name: array[chunk] for name, array in examples.items()}
+            with jax.default_device(device):
+                measured = jax.device_get(measure(params, batch))
+            logits.append(measured.pop(PREDICTED, None))
+            for name, values in measured.items():
+                totals[name] += float(values.sum(dtype=np.float64))
+        if binned is None:
+            return Sums(dict(totals), len(rows))
+        counts = binned.tally(np.concatenate(logits or [[]]), examples["y"][rows])
+        return Sums(dict(totals), len(rows), [counts])
+
+    return sum_metrics
+
+
+def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
+    """Returns the metrics over all sites and at each one."""
+
+    def average(
+        totals: Mapping[str, float], count: int, bins: Sequence[Any]
+    ) -> Metrics:
+        if not count:
+            return {}
+        means = task.report({name: x / count for name, x in totals.items()})
+        # Scores that are not finite would all fall into one bin, and look like chance.
+        return means | report_auroc(bins if math.isfinite(sum(totals.values())) else ())
+
+    overall = Counter[str]()
+    for sums in by_site:
+        overall.update(sums.totals)
+    count = sum(sums.num_examples for sums in by_site)
+    bins = [counts for sums in by_site for counts in sums.bins]
+    return Evaluation(
+        average(overall, count, bins), [average(*sums) for sums in by_site]
+    )
+
+
+def _evaluate_federated(
+    task: Task,
+    data: SiteDataset,
+    measure: MeasureFn,
+    peers: Peers,
+    params: Any,
+    examples: Batch,
+) -> Evaluation:
+    """Evaluates the local sites, then combines the metric sums of all processes."""
+    # A site's sums are empty if another process owns it.
+    measured = [measure(params, examples, rows) for rows in data.held_out_by_site()]
+
+    def gather(values: list[Any]) -> list[Any]:
+        # Take each site from a single process, so that none is counted twice.
+        for remote in peers.all_gather(values):
+            values = [x or y for x, y in zip(values, remote, strict=True)]
+        return values
+
+    sums = gather([each.totals for each in measured])
+    bins = [[x.tolist() for x in each.bins if each.totals] for each in measured]
+    bins = gather(bins) if task.score else bins
+    counts = [site.num_held_out for site in data.counts]
+    evaluation = average_sums(task, list(map(Sums, sums, counts, bins)))
+    return evaluation if len(counts) > 1 else Evaluation(evaluation.overall)
+
+
+def find_worst_site(sites: Sequence[Metrics]) -> int | None:
+    """Returns the index of the worst site, or None if no site has metrics.
+
+    Sites are compared by accuracy if it is available, and otherwise by loss.
+
+    Example:
+        >>> find_worst_site([{"loss": 1.0}, {}, {"loss": 3.0}])
+        2
+    """
+
+    def score(site: int) -> float:
+        metrics = sites[site]
+        return metrics["accuracy"] if "accuracy" in metrics else -metrics["loss"]
+
+    evaluated = [site for site, metrics in enumerate(sites) if metrics]
+    return min(evaluated, key=score, default=None)

@@ -1,0 +1,275 @@
+"""Gives the training loop its state: a new one, or that of a checkpoint.
+
+A checkpoint must be compatible with the current run. It is converted if the mesh or the
+settings have changed, which may also change what its numbers so far mean.
+"""
+
+import dataclasses
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from diamond.dsl.vocabulary import Local, Scheme, Text
+from diamond.runtime.checkpoints import abstract_state, identity
+from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
+from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.dataset import CONTENTS_KEY
+from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.evaluation.evaluations import find_best_step
+from diamond.runtime.training.metrics import RESTARTS_COMPARISON, Record
+from diamond.runtime.training.saving.run_store import RunStore
+from diamond.runtime.training.schedule import TrainingSchedule
+from diamond.runtime.training.skipped_batches import SkippedBatches
+
+# Arguments of `data` that leave the held-out examples as they are.
+_TRAINING_ARGUMENTS = ("batch", "augment")
+
+
+@dataclass
+class Restorer:
+    """Creates or restores the state, and tracks the run's position in its data.
+
+    Attributes:
+        engine: Creates the initial state.
+        schedule: The run's seed and length, and the changes that it accepts on resume.
+        store: Has the checkpoints, and the description of this run.
+        progress: Receives notes for the user.
+        batch_size: Examples per step.
+        skipped: Batches skipped after rollbacks. Saved with every checkpoint.
+        resumed_step: Step from which this process resumed, or None.
+        restarts_comparison: Whether the run resumed with another loss or other data.
+    """
+
+    engine: Engine
+    schedule: TrainingSchedule
+    store: RunStore
+    progress: Progress
+    batch_size: int
+    skipped: SkippedBatches = field(default_factory=SkippedBatches)
+    resumed_step: int | None = None
+    restarts_comparison: bool = False
+    # How many more examples the steps so far had than at the present batch size.
+    _extra_examples: int = 0
+
+    def restore_or_init(self) -> tuple[Any, list[str]]:
+        """Restores the newest intact checkpoint, or initializes a new state.
+
+        Returns:
+            The state, and one line per setting that differs from the checkpoint.
+
+        Raises:
+            SetupError: If the checkpoint is incompatible or beyond the last step, or
+                the disk has no room for another one.
+            RunError: If the checkpoint is not finite, or all checkpoints are corrupt.
+        """
+        resize, change = self.schedule.may_resize, self.schedule.may_change
+        self._saved_meta, changes = self.store.recover(
+            self._init_state, may_resize=resize, may_change=change
+        )
+        self.resumed_step = step = self.store.latest_step
+        if step is None:
+            with self.progress.show_activity("initializing"):
+                state = self._init_state()
+        else:
+            state = self._resume(step, self._saved_meta, changes)
+        if int(state.step) < self.schedule.total_steps:
+            self.store.checkpoints.check_free_space(state)
+        return state, changes
+
+    def restore_latest(self) -> Any:
+        """Returns the last saved state for a rollback, or the initial state if none."""
+        self.store.wait()
+        if (step := self.store.latest_step) is None:
+            return self._init_state()
+        return self.store.checkpoints.restore(step, self._abstract_state)
+
+    def make_meta(self, step: int) -> Meta:
+        """Returns the position from which a later run can resume at `step`."""
+        examples = {"examples": step * self.batch_size + self._extra_examples}
+        return self.skipped.to_meta() | examples
+
+    def describe_changes(self, step: int, changes: list[str]) -> Record:
+        """Returns the log's record of the settings that have changed at `step`."""
+        record: Record = {"step": step, "changed": changes}
+        if self.restarts_comparison:
+            record[RESTARTS_COMPARISON] = True
+            if self.schedule.keep is not None:
+                self.progress.note(
+                    "evaluations now measure something else, so the best "
+                    "checkpoint so far will not be kept: export it now to keep it"
+                )
+        return record
+
+    def find_saved_best(self, controller: RunController) -> int | None:
+        """Returns the step that `export` will use, if this process has saved none."""
+        keep, saved = self.schedule.keep, self._saved_meta
+        if "scheme" in saved:  # Inference goes by the `keep` of the latest checkpoint.
+            keep = read_saved_scheme(saved, self.store.run.path).train.keep
+        if keep != self.schedule.keep:
+            self.progress.note(
+                "the new `keep` takes effect with the next checkpoint: raise `steps`"
+            )
+        evaluations, steps = controller.evaluations, controller.saved_steps
+        return find_best_step(evaluations, keep, steps) if keep else None
+
+    def _init_state(self) -> Any:
+        """Returns the initial state, and records its shapes and non-finite leaves."""
+        state = self.engine.init(jax.random.key(self.schedule.seed))
+        self._abstract_state = abstract_state(state)
+        self.store.allow_non_finite_of(state)
+        return state
+
+    def _resume(self, step: int, saved_meta: Meta, changes: list[str]) -> Any:
+        """Restores `step`, given what `RunStore.recover` has found."""
+        meta, schedule, path = self.store.meta, self.schedule, self.store.run.path
+        self._count_examples(step, saved_meta)
+        if changes:
+            _check_messages(
+                step, _read_scheme(saved_meta, path), _read_scheme(meta, path)
+            )
+            self.restarts_comparison = measures_differently(saved_meta, meta, path)
+            self.progress.note("\n  ".join(["the scheme has changed:", *changes]))
+        if step > schedule.total_steps:
+            raise SetupError(
+                f"{path} is at step {step},"
+                f" beyond the {schedule.total_steps} steps of the scheme"
+            )
+        identity.note_changes(saved_meta, meta, self.progress.note)
+        self.skipped = SkippedBatches.from_meta(saved_meta)
+        with self.progress.show_activity("initializing"):
+            if changes:
+                state = self._restore_changed(step)
+            else:
+                state = self._restore_onto_mesh(step, saved_meta)
+        note = f"resuming from the checkpoint of step {step}"
+        if resized_axis := identity.find_resized_axis(saved_meta, meta):
+            note += f", with a different number of replicas over {resized_axis}"
+        if step == schedule.total_steps:
+            note += "; nothing is left to train"
+        self.progress.note(note)
+        if name := self.store.find_non_finite(state):
+            raise RunError(
+                f"`{name}` in the checkpoint of step {step} is not finite: move "
+                f"{self.store.checkpoints.path(step)} elsewhere, or choose another "
+                "output directory"
+            )
+        return state
+
+    def _count_examples(self, step: int, saved: Meta) -> None:
+        """Reads how many examples were trained on, which decides where epochs end."""
+        num_examples = count_examples(
+            saved, self.store.meta, self.store.run.path, step, self.batch_size
+        )
+        self._extra_examples = num_examples - step * self.batch_size
+        extra_steps = int(self._extra_examples / self.batch_size)
+        if self.schedule.counts_epochs and extra_steps:
+            num_steps = max(self.schedule.total_steps - extra_steps, step)
+            raise SetupError(
+                f"the size of a batch has changed, so the {step:,} steps so far had "
+                f"{num_examples:,} examples, and epochs no longer give the length: set "
+                f"train.steps={num_steps} for the same number of epochs"
+            )
+
+    def _restore_onto_mesh(self, step: int, saved_meta: Meta) -> Any:
+        """Restores a state whose replica count or sharding may differ from ours."""
+        store, meta = self.store.checkpoints, self.store.meta
+        # Even a resumed run is initialized, to get the shardings to restore to.
+        abstract = abstract_state(self._init_state())
+        if resized_axis := identity.find_resized_axis(saved_meta, meta):
+            return store.restore_resized(step, abstract, resized_axis)
+        if plans := self.engine.plan_resharding(saved_meta, meta):
+            return store.restore_resharded(step, abstract, *plans)
+        return store.restore(step, abstract)
+
+    def _restore_changed(self, step: int) -> Any:
+        """Restores a state saved with other settings, resetting what no longer fits."""
+        initial_state = self._init_state()
+        abstract = abstract_state(initial_state)
+        fallbacks = {
+            name: leaf
+            for name, leaf in name_leaves(initial_state).items()
+            if name.startswith(RESETTABLE_PREFIXES)
+        }
+        del initial_state  # Two full states may not fit in device memory.
+        state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
+        # Those parts derive from the initial parameters, and would pull the model back.
+        return self.engine.reset_exchanges(state, paths) if paths else state
+
+
+def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
+    """Refuses a timing that would apply a stored message twice, or not at all."""
+    rules = {block.axis: block.consistency for block in old.replicas}
+    for block in new.replicas:
+        pair = rules.get(block.axis), block.consistency
+        # Without a delay on one side, the rule's state does not fit and starts anew.
+        delayed = [rule for rule in pair if isinstance(rule, Local) and rule.delay]
+        if len({_list_in_flight(rule, step) for rule in delayed}) > 1:
+            raise SetupError(
+                f"cannot change the timing of `local` at step {step}, because other "
+                f"messages in flight over `{block.axis}` would be expected: resume "
+                "with the original setting up to a step at which both send, or choose "
+                "another output directory"
+            )
+
+
+def _list_in_flight(rule: Local, step: int) -> tuple[tuple[int, int], ...]:
+    """Returns when each message in flight after `step` steps left, and its fragment."""
+    gap = rule.every // rule.fragments
+    recent = range(max(step - rule.delay, 0) + 1, step + 1)
+    return tuple((n, n // gap % rule.fragments) for n in recent if n % gap == 0)
+
+
+def measures_differently(saved: Meta, current: Meta, run_dir: Path) -> bool:
+    """Returns whether the held-out loss or data of two descriptions of a run differ."""
+
+    def describe(meta: Meta) -> tuple[object, ...]:
+        fields = meta.get("fields", {})
+        digests = {name: fields[name] for name in fields if CONTENTS_KEY in name}
+        scheme = _read_scheme(meta, run_dir)
+        data = {} if scheme.data is None else _read_arguments(scheme.data)
+        return fields.get("train.loss"), digests, data, _count_tokens(scheme)
+
+    return describe(saved) != describe(current)
+
+
+def count_examples(
+    saved: Meta, current: Meta, run_dir: Path, step: int, batch_size: int
+) -> int:
+    """Returns how many of today's examples the steps up to a checkpoint amount to.
+
+    Args:
+        saved: The metadata of the checkpoint.
+        current: The description of the run that resumes.
+        run_dir: Named in errors.
+        step: That of the checkpoint.
+        batch_size: Today's.
+    """
+    num_examples = saved.get("examples")
+    if saved.get("fields") == current.get("fields"):
+        return num_examples if isinstance(num_examples, int) else step * batch_size
+    old, new = _read_scheme(saved, run_dir), _read_scheme(current, run_dir)
+    if not isinstance(num_examples, int):  # Format 1 has only the batch size.
+        old_size = getattr(old.data, "batch", batch_size)
+        num_examples = step * (batch_size if old.data == new.data else old_size)
+    return num_examples * _count_tokens(old) // _count_tokens(new)
+
+
+def _read_scheme(meta: Meta, run_dir: Path) -> Scheme:
+    return read_saved_scheme(meta, run_dir) if "scheme" in meta else Scheme("unknown")
+
+
+def _read_arguments(data: object) -> dict[str, object]:
+    assert dataclasses.is_dataclass(data)
+    names = (field.name for field in dataclasses.fields(data))
+    return {n: getattr(data, n) for n in names if n not in _TRAINING_ARGUMENTS}
+
+
+def _count_tokens(scheme: Scheme) -> int:
+    """Returns the length of an example if the model's context decides it, or else 1."""
+    return getattr(scheme.model, "context", 1) if isinstance(scheme.data, Text) else 1

@@ -1,0 +1,96 @@
+"""The metrics that the launcher derives from events."""
+
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from diamond.dsl.load import load_text
+from diamond.runtime.actors.journal import (
+    LOG_INTERVAL_STEPS,
+    open_journal,
+    read_events,
+)
+from diamond.runtime.cli.commands.status import status
+from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.metrics import read_records
+from diamond.runtime.training.saving.run_directory import open_run
+from tests.helpers.islands import write_scheme
+
+
+def test_throughput_needs_no_batch_setting_in_the_scheme(tmp_path, monkeypatch):
+    clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 100.0)
+    monkeypatch.setattr("diamond.runtime.actors.journal.time", clock)
+    scheme, _ = load_text(write_scheme("consistency = synchronous"))
+    run = RunDirectory(tmp_path)
+    losses = [[1.0] * LOG_INTERVAL_STEPS] * 4
+    with open_journal(run, replace(scheme, data=None), 32, NoProgress()) as journal:
+        clock.monotonic = lambda: 104.0
+        journal.log_event("met", step=LOG_INTERVAL_STEPS, losses=losses)
+    # Four members share each of 10 batches of 32 examples, in 4 seconds.
+    assert json.loads(run.metrics.read_text())["examples_per_second"] == 80
+
+
+@pytest.fixture
+def scheme():
+    return load_text(write_scheme("consistency = synchronous"))[0]
+
+
+def test_a_backup_by_hard_links_stays_as_it_was(scheme, tmp_path):
+    log, backup = tmp_path / "events.jsonl", tmp_path / "backup"
+    before = '{"time": "2026-01-01 10:00:00 +0000", "event": "hosts"}\n{"event": "to'
+    log.write_text(before)
+    backup.hardlink_to(log)
+    run = RunDirectory(tmp_path)
+    with open_journal(run, scheme, 32, NoProgress()) as journal:
+        journal.log_event("saved", step=4)
+    assert backup.read_text() == before
+    # The line that a crash has torn does not swallow the next one.
+    assert [event["event"] for event in read_events(run)] == ["hosts", "saved"]
+
+
+@pytest.mark.parametrize(("start", "kept"), [(8, [4, 8]), (4, [4])])
+def test_metrics_resume_where_training_does(scheme, tmp_path, start, kept):
+    run = RunDirectory(tmp_path)
+    records = [{"step": step, "loss": 1.0} for step in (4, 8, 12)]
+    run.metrics.write_text("".join(json.dumps(record) + "\n" for record in records))
+    with open_journal(run, scheme, 32, NoProgress(), resume_step=8) as journal:
+        journal.log_event("begun", step=start, steps=16, places=[0])
+    assert [record["step"] for record in read_records(run.metrics)] == kept
+
+
+def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
+    folder = tmp_path / "run"
+
+    def show(*options):
+        return CliRunner().invoke(status, [str(folder), *options]).stdout
+
+    with (
+        open_run(folder, "study") as run,
+        open_journal(run, scheme, 32, NoProgress()) as journal,
+    ):
+        journal.log_event("started")
+        journal.log_event("begun", step=0, steps=16, places=[0, 1, 2])
+        journal.log_event("lost", step=2, place=0)
+        journal.log_event("joined", step=4, place=0)
+        journal.log_event("saved", step=4)
+        journal.log_event("lost", step=6, place=1)
+        assert show().endswith(
+            "2 of 4 members are present; 1 was lost at step 6; 3 is awaited\n"
+        )
+        [shown] = json.loads(show("--format", "json"))
+    assert shown["checkpoint"] == 4
+    assert [tuple(member.values()) for member in shown["members"]] == [
+        (0, "present", 4, 1, None),
+        (1, "lost", 6, 1, None),
+        (2, "present", 0, 0, None),
+        (3, "awaited", None, 0, None),
+    ]
+    with open_journal(run, scheme, 32, NoProgress()) as journal:
+        journal.log_event("started")
+    [shown] = json.loads(show("--format", "json"))
+    assert shown["checkpoint"] == 4
+    assert {member["state"] for member in shown["members"]} == {"awaited"}
