@@ -31,12 +31,16 @@ from diamond.dsl.vocabulary import Linear, Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.homes import (
+    open_root,
+    open_to_read,
+    read_configs_from,
+    to_run_path,
+)
 from diamond.runtime.assembly.methods import name_user_sums
 from diamond.runtime.assembly.models import Examples, add_imported, build_task
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.buckets.data_cache import open_root, read_configs_from
-from diamond.runtime.buckets.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.console.progress import NoProgress, Progress

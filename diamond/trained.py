@@ -12,7 +12,7 @@ from typing import Any
 
 from flax import nnx
 
-from diamond.runtime.buckets.homes import open_to_read
+from diamond.runtime.assembly.homes import open_to_read
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import sample_text

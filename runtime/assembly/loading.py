@@ -14,7 +14,7 @@ from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.buckets.homes import find_home
+from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.old_formats import CURRENT, FORMAT_2_MARKER, Rules, find_rules
 from diamond.runtime.data.options import Descriptions, ReadOptions

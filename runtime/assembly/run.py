@@ -19,8 +19,8 @@ from diamond.runtime import failures
 from diamond.runtime.assembly.explanation import list_disclosures
 from diamond.runtime.assembly.methods import open_batches
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
-from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.checkpoints import abstract_state
+from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.python.user_datasets import count_held_out

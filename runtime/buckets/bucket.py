@@ -19,10 +19,9 @@ from diamond.runtime.buckets.errors import (
     explain_error,
 )
 from diamond.runtime.storage import files
-from diamond.runtime.storage.bucket_paths import is_plain_name
+from diamond.runtime.storage.bucket_paths import PIECE_BYTES, is_plain_name
 from diamond.runtime.system.background import map_in_background
 
-PIECE_BYTES = 16 * 2**20  # The most that one request should carry.
 NUM_THREADS = 8
 QUICK_SECONDS = 20  # The time limit of a request that carries little.
 SLOW_BYTES_PER_SECOND = 110_000  # What a link of 1 Mbit/s carries besides headers.

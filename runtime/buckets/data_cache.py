@@ -14,7 +14,6 @@ import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 
-from diamond.dsl.check.pretrained import locate_configs
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.data import get_path_arguments
@@ -22,10 +21,10 @@ from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry
-from diamond.runtime.buckets.homes import to_run_path
+from diamond.runtime.buckets.homes import find_copy
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage import files
-from diamond.runtime.storage.bucket_paths import find_copies, parse_url
+from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.system.background import map_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
@@ -34,16 +33,12 @@ _CONVERTED = ".diamond/"  # What readers derive from the files; see `data/paths.
 _in_use: dict[Path, int] = {}
 
 
-def open_root(
-    name: str | os.PathLike[str], scheme: Scheme, note: Callable[[str], None]
-) -> Path:
-    """Returns the directory of a scheme's files, after downloading any from a bucket.
+def download_root(location: Path, scheme: Scheme, note: Callable[[str], None]) -> Path:
+    """Downloads the files that a scheme names below `location`, and returns their root.
 
     Raises:
         SetupError: If the bucket cannot be read, or the files exceed the cache.
     """
-    if (location := parse_url(name)) is None:
-        return files.to_local_path(name)
     bucket, patterns = Bucket(location), _list_patterns(scheme)
     wanted = {k: v for x in patterns for k, v in _list_matches(bucket, x).items()}
     digest = hashlib.sha256(bucket.url.encode()).hexdigest()[:16]
@@ -74,19 +69,13 @@ def open_root(
     return root
 
 
-def read_configs_from(root: str) -> contextlib.AbstractContextManager[None]:
-    """Has the checker take the sizes of a `pretrained` model from below `root`."""
-    return locate_configs(lambda folder: _fetch_config(root, folder))
-
-
-def _fetch_config(root: str, folder: str) -> Path:
-    """Returns a directory with the `config.json` of a model below `root`, if any."""
-    directory = to_run_path(root) / folder
-    if location := parse_url(root):
-        bucket, name = Bucket(location), str(PurePosixPath(folder, CONFIG))
-        if entry := bucket.find(name):
-            with wrap_os_errors(f"{find_copies()} cannot be written"):
-                bucket.download(name, entry, directory / CONFIG)
+def download_config(location: Path, folder: str) -> Path:
+    """Returns a directory with the `config.json` of a model in a bucket, if any."""
+    bucket, name = Bucket(location), str(PurePosixPath(folder, CONFIG))
+    directory = find_copy(location) / folder
+    if entry := bucket.find(name):
+        with wrap_os_errors(f"{find_copies()} cannot be written"):
+            bucket.download(name, entry, directory / CONFIG)
     return directory
 
 

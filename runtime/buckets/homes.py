@@ -1,4 +1,4 @@
-"""Where a run lives: on a disk that its processes share, or in a bucket.
+"""The home of a run in a bucket: a copy on the local disk that follows the bucket.
 
 A run in a bucket is an ordinary run directory on the disk of each process that uses it.
 That copy starts with the logs and manifests, gets a checkpoint's shards when they are
@@ -11,8 +11,7 @@ import functools
 import json
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from diamond.runtime.buckets import unsent
@@ -31,9 +30,9 @@ from diamond.runtime.buckets.lease import (
     find_live_owner,
     hold_lease,
 )
-from diamond.runtime.buckets.logs import join_pieces, to_log_name
 from diamond.runtime.buckets.publisher import LOST_FILE, Publisher
 from diamond.runtime.buckets.uploader import CHECKPOINT, Uploader
+from diamond.runtime.checkpoints.homes import NOT_A_RUN, Disk, NoteFn
 from diamond.runtime.failures import (
     PeerLostError,
     RunError,
@@ -42,77 +41,25 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
-from diamond.runtime.processes.peers import EveryRank, fail_together
+from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import (
     find_copies,
     is_plain_name,
-    parse_url,
     show_urls,
 )
 from diamond.runtime.storage.lock import RUN_LOCK
+from diamond.runtime.storage.log_pieces import join_pieces, to_log_name
 from diamond.runtime.storage.run_layout import (
     CRASH_FILE,
     EVENTS_FILE,
     MANIFEST_FILE,
     RUN_INFO_FILE,
+    SENT_RECORD_FILE,
 )
 from diamond.runtime.system.background import map_in_background
 
-NoteFn = Callable[[str], None]
-NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}  # A supervisor may write them first.
-
-
-class Disk:
-    """The home of a run on a disk, where whatever is written is already in its place.
-
-    Attributes:
-        is_shared: Whether all processes see the same directory.
-        url: The bucket's URL, if any.
-        way_to_space: Advice for a disk that is too small.
-    """
-
-    is_shared, url = True, ""
-    way_to_space = "choose an output directory on another disk"
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    def refresh(self) -> None:
-        """Brings the logs and the list of checkpoints up to date."""
-        # The logs of a run that was copied from a bucket may still be in pieces.
-        with wrap_os_errors(
-            f"the pieces of the logs in {self._folder} cannot be joined"
-        ):
-            join_pieces(self._folder)
-
-    def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
-        """Gets those of a checkpoint's files that exist, for the caller to verify."""
-
-    def list_shards(self, checkpoint: Path) -> list[str]:
-        """Returns what `fetch` can get of a checkpoint, whatever its manifest says."""
-        return []
-
-    def hold(self, peers: Peers, note: NoteFn) -> AbstractContextManager[None]:
-        """Makes what is written in the block durable by its end. All ranks call it."""
-        return contextlib.nullcontext()
-
-    def check_held(self) -> None:
-        """Raises `RunError` if the run may write no more."""
-
-    def check_for_ledger(self) -> None:
-        """Raises `SetupError` unless a write is durable as soon as it returns."""
-        if not self.is_shared:
-            raise SetupError(
-                "`privacy` and a daily quota record each use before it happens, but a "
-                f"killed run may not have sent its last records to {self.url}: choose "
-                "an output directory on a disk"
-            )
-
-    def on_each_disk(self, peers: Peers) -> Peers:
-        """Returns peers whose `run_on_first` reaches every copy of the directory."""
-        return peers if self.is_shared else EveryRank(peers)
 
 
 class BucketCopy(Disk):
@@ -165,7 +112,7 @@ class BucketCopy(Disk):
         }
         # A checkpoint's shards stay for as long as its manifest does.
         kept = tuple(name.removesuffix(MANIFEST_FILE) for name in self._fetched)
-        kept += (unsent.RECORD_FILE,)
+        kept += (SENT_RECORD_FILE,)
         for path in sorted(folder.rglob("*"), reverse=True):
             if path.is_dir():
                 with contextlib.suppress(OSError):
@@ -283,34 +230,9 @@ class BucketCopy(Disk):
             raise LeaseLostError((self._folder / LOST_FILE).read_text())
 
 
-_COPIES: dict[Path, BucketCopy] = {}
-
-
-def find_home(path: Path) -> Disk:
-    """Returns the home of the run directory `path`. A student has its teacher's."""
-    if show_urls(path) == str(path):
-        return Disk(path)
-    if re.fullmatch(r"student-\d+", path.name) and path.parent in _COPIES:
-        path = path.parent
-    return _COPIES.setdefault(path, BucketCopy(path))
-
-
-def to_run_path(name: str | os.PathLike[str]) -> Path:
-    """Converts a run directory that the user gave, which may be in a bucket.
-
-    Raises:
-        UrlError: If it is another URL.
-    """
-    if (location := parse_url(name)) is None:
-        return files.to_local_path(name)
+def find_copy(location: Path) -> Path:
+    """Returns where this process keeps its copy of `PROTOCOL/BUCKET/PREFIX`."""
     return find_copies() / unsent.name_owner(os.getpid()) / location
-
-
-def open_to_read(name: str | os.PathLike[str]) -> Path:
-    """Like `to_run_path`, with the run's current logs and list of checkpoints there."""
-    path = to_run_path(name)
-    find_home(path).refresh()
-    return path
 
 
 def _list_index(bucket: Bucket, run: str = "") -> dict[str, Entry]:

@@ -1,11 +1,4 @@
-"""Keeps a log in a bucket as a chain of pieces, since an object cannot be appended to.
-
-    metrics.jsonl                          the first piece
-    metrics.jsonl.000000052311-9c0e41d7    the piece that starts at byte 52,311
-
-A piece's name has the length and the CRC-32 of all that precedes it. A reader starts at
-the first piece, and goes on for as long as a piece has the name of what it has read. A
-log that is a single object is thus a chain of one.
+"""Sends a bucket only the new part of a log, in the pieces of `storage/log_pieces.py`.
 
 Writing one piece again cuts off the old pieces after it, because their names no longer
 fit. So a single request merges small pieces, or rewinds the log of a resumed run, and a
@@ -19,11 +12,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from diamond.runtime.buckets.bucket import PIECE_BYTES
-from diamond.runtime.storage import files
+from diamond.runtime.storage.bucket_paths import PIECE_BYTES
+from diamond.runtime.storage.log_pieces import name_piece
 
 LOG = re.compile(r"(student-\d+/)?[^/]+\.jsonl")
-_ENDING = re.compile(r"(?<=\.jsonl)\.\d{12,}-[0-9a-f]{8}$")
 # A piece is merged with those after it once they are this many times as long. A byte is
 # then sent again only when its piece grows ninefold, which ends at `PIECE_BYTES`.
 MERGE_RATIO = 8
@@ -36,41 +28,6 @@ class Piece(NamedTuple):
     end: int
     crc_before: int
     crc_after: int
-
-
-def to_log_name(name: str) -> str:
-    """Returns the name of the log that a piece belongs to. Other names stay the same.
-
-    Example:
-        >>> to_log_name("metrics.jsonl.000000052311-9c0e41d7")
-        'metrics.jsonl'
-    """
-    return _ENDING.sub("", name)
-
-
-def _name_piece(log: str, start: int, crc: int) -> str:
-    return f"{log}.{start:012}-{crc:08x}" if start else log
-
-
-def join_pieces(folder: Path) -> None:
-    """Replaces the downloaded pieces of a run's logs with whole logs."""
-    paths = [*folder.glob("*.jsonl.*"), *folder.glob("student-*/*.jsonl.*")]
-    names = {x.relative_to(folder).as_posix() for x in paths if _ENDING.search(x.name)}
-    for log in set(map(to_log_name, names)):
-        if not (folder / log).exists():
-            continue
-        with files.open_atomic(folder / log) as whole:
-            name, crc, unread = log, 0, {log, *names}
-            while name in unread:
-                unread.remove(name)
-                with os.fdopen(files.open_regular(folder, name), "rb") as piece:
-                    while data := piece.read(2**20):
-                        whole.write(data)
-                        crc = zlib.crc32(data, crc)
-                name = _name_piece(log, whole.tell(), crc)
-        for name in names:
-            if to_log_name(name) == log:
-                (folder / name).unlink()
 
 
 class LogSender:
@@ -88,7 +45,7 @@ class LogSender:
         # These objects may be in the bucket, but are no part of the chain.
         self._leftovers = set(sizes)
         start = crc = 0
-        while (name := _name_piece(log, start, crc)) in self._leftovers:
+        while (name := name_piece(log, start, crc)) in self._leftovers:
             self._leftovers.remove(name)
             with (folder / log).open("rb") as file:
                 self._pieces.append(_read_piece(file, start, start + sizes[name], crc))
@@ -129,7 +86,7 @@ class LogSender:
         self._leftovers.clear()
 
     def _name(self, piece: Piece) -> str:
-        return _name_piece(self._log, piece.start, piece.crc_before)
+        return name_piece(self._log, piece.start, piece.crc_before)
 
     def _list_intact(self, file: BinaryIO, inode: int) -> list[Piece]:
         """Returns the pieces before the first one that the file no longer has."""

@@ -34,11 +34,12 @@ from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.storage.lock import read_clock
-from diamond.runtime.storage.run_layout import RUN_INFO_FILE
+from diamond.runtime.storage.run_layout import RUN_INFO_FILE, SENT_RECORD_FILE
 from diamond.runtime.system.background import run_in_background
 
-# A copy has these two beside the run's files. A name with a leading dot is never sent.
-RECORD_FILE, PINS_FOLDER = ".sent", ".pins"
+# A copy has this folder and its record beside the run's files. A name with a leading
+# dot is never sent.
+PINS_FOLDER = ".pins"
 # Hosts that share a home cannot see each other's processes. So a process touches its
 # folder of copies, and another host takes an untouched one for abandoned.
 TOUCH_SECONDS, ABANDONED_SECONDS = 60.0, 3600.0
@@ -64,12 +65,12 @@ class Record(NamedTuple):
 
 def write_record(folder: Path, record: Record | None) -> None:
     """Stores a copy's record. None marks a copy that only mirrors the bucket."""
-    files.write_atomic(folder, RECORD_FILE, json.dumps(record).encode())
+    files.write_atomic(folder, SENT_RECORD_FILE, json.dumps(record).encode())
 
 
 def _read_record(folder: Path) -> Record | None:
     with contextlib.suppress(OSError, ValueError, TypeError):
-        fields = json.loads((folder / RECORD_FILE).read_bytes())
+        fields = json.loads((folder / SENT_RECORD_FILE).read_bytes())
         return None if fields is None else Record(*fields)
     return Record()  # Without a record, no checkpoint is known to be in the bucket.
 
@@ -102,7 +103,7 @@ def _delete_copies(directory: Path) -> None:
         for path in sorted(directory.rglob(RUN_INFO_FILE), key=lambda x: len(x.parts)):
             # A student's folder has no record, and moves with its teacher's.
             is_student = path.parent.name.startswith("student-")
-            if not is_student or (path.parent / RECORD_FILE).exists():
+            if not is_student or (path.parent / SENT_RECORD_FILE).exists():
                 set_aside(path.parent)
         shutil.rmtree(directory)
 

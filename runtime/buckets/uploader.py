@@ -15,9 +15,10 @@ from pathlib import Path
 from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry, Version
 from diamond.runtime.buckets.errors import ObjectNameError
 from diamond.runtime.buckets.lease import Lease
-from diamond.runtime.buckets.logs import LOG, LogSender, to_log_name
+from diamond.runtime.buckets.logs import LOG, LogSender
 from diamond.runtime.failures import RunError
 from diamond.runtime.storage import files
+from diamond.runtime.storage.log_pieces import to_log_name
 from diamond.runtime.storage.run_layout import MANIFEST_FILE, RUN_INFO_FILE
 from diamond.runtime.system.background import map_in_background
 

@@ -15,10 +15,10 @@ import jax
 from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.offload.turns import HOST
-from diamond.runtime.buckets.bucket import PIECE_BYTES
 from diamond.runtime.checkpoints import chunks, manifest
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.storage import files
+from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 
 # Orbax's default of 20 minutes would also end a slow write that is going well. No
 # timeout is needed to detect a lost process, whose heartbeat stops.

@@ -21,7 +21,6 @@ from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.batches import put_global_array
-from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.checkpoints import (
     frozen,
     leaves,
@@ -31,6 +30,7 @@ from diamond.runtime.checkpoints import (
     resize,
 )
 from diamond.runtime.checkpoints.gained_parameters import make_gained
+from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.checkpoints.io_errors import wrap_io_errors
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError

@@ -17,8 +17,8 @@ from diamond.dsl.vocabulary.queries.members import count_member_devices
 from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.actors.transports.processes import ProcessTransport
-from diamond.runtime.buckets.data_cache import open_root
-from diamond.runtime.buckets.homes import find_home
+from diamond.runtime.assembly.homes import open_root
+from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import Progress

@@ -41,7 +41,7 @@ class RunToWrite(LocalPath):
 
     def to_path(self, value: str | os.PathLike[str]) -> Path:
         """Returns the directory, or its local copy."""
-        from diamond.runtime.buckets.homes import to_run_path
+        from diamond.runtime.assembly.homes import to_run_path
 
         return to_run_path(value)
 
@@ -51,7 +51,7 @@ class RunToRead(LocalPath):
 
     def to_path(self, value: str | os.PathLike[str]) -> Path:
         """Returns the directory, or its local copy."""
-        from diamond.runtime.buckets.homes import open_to_read
+        from diamond.runtime.assembly.homes import open_to_read
 
         return open_to_read(value)
 
@@ -104,7 +104,7 @@ def _locate_configs(
 ) -> str | None:
     """A scheme takes its model's sizes from the weights, while it is being checked."""
     if root is not None:
-        from diamond.runtime.buckets.data_cache import read_configs_from
+        from diamond.runtime.assembly.homes import read_configs_from
 
         context.with_resource(read_configs_from(root))
     return root

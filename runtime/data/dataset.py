@@ -10,7 +10,7 @@ import hashlib
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import jax
 import numpy as np
@@ -193,3 +193,23 @@ class Dataset(Protocol):
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a global batch."""
+
+
+class Framing(NamedTuple):
+    """How an image of any size becomes a model's input.
+
+    Attributes:
+        size: The height and width of the input, which is cut from the image's centre.
+        resize: The size that the image gets before the cut, or that of its shorter
+            side. By default it is `size`, and nothing is cut.
+        interpolation: The name of Pillow's filter for resizing.
+        channels: 3 for colour, or 1 for grey.
+        rounds_down: Whether an odd margin is rounded down, as `transformers` does it.
+            timm rounds it to an even number.
+    """
+
+    size: tuple[int, ...]
+    resize: tuple[int, ...] | int | None = None
+    interpolation: str = "bilinear"
+    channels: int = 3
+    rounds_down: bool = False

@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.base.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import list_cohort_settings
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import Framing, LogFn
 from diamond.runtime.data.paths import find_files
 from diamond.runtime.data.readers import corpus
 from diamond.runtime.failures import DataError, as_data_error
@@ -119,7 +119,7 @@ def is_hidden(name: str) -> bool:
     return name.startswith(".")
 
 
-def decode_image(path: Path, framing: Any) -> NDArray[np.uint8]:
+def decode_image(path: Path, framing: Framing) -> NDArray[np.uint8]:
     """Like `pixels.decode_image`, but clips at 255 and ignores transparency."""
     from PIL import Image, ImageOps  # optional
 

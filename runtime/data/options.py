@@ -3,37 +3,16 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
 from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.site_data import SiteData
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.dataset import Framing, LogFn, no_log
 from diamond.runtime.data.old_formats import CURRENT, Rules
 
 # Returns a site's description of its own table (`--site-data`), given the site's index.
 Descriptions = Callable[[int], SiteData]
-
-
-class Framing(NamedTuple):
-    """How an image of any size becomes a model's input.
-
-    Attributes:
-        size: The height and width of the input, which is cut from the image's centre.
-        resize: The size that the image gets before the cut, or that of its shorter
-            side. By default it is `size`, and nothing is cut.
-        interpolation: The name of Pillow's filter for resizing.
-        channels: 3 for colour, or 1 for grey.
-        rounds_down: Whether an odd margin is rounded down, as `transformers` does it.
-            timm rounds it to an even number.
-    """
-
-    size: tuple[int, ...]
-    resize: tuple[int, ...] | int | None = None
-    interpolation: str = "bilinear"
-    channels: int = 3
-    rounds_down: bool = False
 
 
 @dataclass(frozen=True, slots=True)

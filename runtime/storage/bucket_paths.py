@@ -15,6 +15,9 @@ from diamond.runtime.storage.files import UrlError, find_cache_directory
 # `Path` leaves one of the two slashes.
 _PROTOCOL = re.compile(r"(s3|gs)://?")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+# The most that one request to a bucket should carry. Checkpoints are cut into files of
+# this size wherever they are written, so that any run can be copied to a bucket.
+PIECE_BYTES = 16 * 2**20
 
 
 def find_copies() -> Path:
@@ -44,6 +47,11 @@ def parse_url(name: str | os.PathLike[str]) -> Path | None:
             "environment"
         )
     return Path(match[1], bucket, *prefix)
+
+
+def is_copy(path: Path) -> bool:
+    """Returns whether a local path lies in the copy of a bucket."""
+    return show_urls(path) != str(path)
 
 
 def is_plain_name(name: str) -> bool:

@@ -43,6 +43,7 @@ MANIFEST_FILE = "MANIFEST.json"
 RUN_INFO_FILE = "run.json"
 METRICS_FILE = "metrics.jsonl"
 LEDGER_FILE = "sent.json"
+SENT_RECORD_FILE = ".sent"  # In the local copy of a bucket: what the bucket has.
 PRIVACY_FILE = "privacy.json"
 INPUTS_FILE = "inputs.json"
 # A sweep keeps its journal beside the run directories of its numbered trials.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from diamond.runtime.buckets.homes import find_home
+from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.failures import Failure, format_reason
 from diamond.runtime.processes import ALONE
 from diamond.runtime.storage import files

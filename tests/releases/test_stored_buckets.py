@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.buckets.homes import open_to_read
+from diamond.runtime.assembly.homes import open_to_read
 from tests.releases.expected import assert_has, assert_weights, read_lines
 from tests.runtime.buckets.conftest import memory as memory
 

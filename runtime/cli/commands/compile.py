@@ -75,8 +75,8 @@ def compile(
         return
 
     with freeze_imports():
+        from diamond.runtime.assembly.homes import open_root
         from diamond.runtime.assembly.session import open_session
-        from diamond.runtime.buckets.data_cache import open_root
 
     is_for_target = scheme.accelerator is not None and num_devices is None
     with source_map.locate_errors():

@@ -102,8 +102,8 @@ def explain(
         from diamond.runtime import targets
         from diamond.runtime.assembly.data import open_present_sites
         from diamond.runtime.assembly.explanation import explain_session
+        from diamond.runtime.assembly.homes import open_root
         from diamond.runtime.assembly.session import open_session
-        from diamond.runtime.buckets.data_cache import open_root
         from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.federation.link_bytes import describe_link

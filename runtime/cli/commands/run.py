@@ -122,9 +122,9 @@ def run(
         peers = process.join(f"{scheme.name} in {real_dir.name}", heartbeat)
 
         with freeze_imports():
+            from diamond.runtime.assembly.homes import open_root
             from diamond.runtime.assembly.run import run_session
             from diamond.runtime.assembly.session import open_session
-            from diamond.runtime.buckets.data_cache import open_root
             from diamond.runtime.console.progress import NoProgress
             from diamond.runtime.console.progress_bar import open_progress
             from diamond.runtime.inference.sums import read_fitted

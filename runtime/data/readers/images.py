@@ -31,9 +31,10 @@ from diamond.runtime.data.dataset import (
     CONTENTS_KEY,
     Batch,
     Fingerprint,
+    Framing,
     format_classes,
 )
-from diamond.runtime.data.options import Framing, ReadOptions
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import (
     CACHE_DIR,
     MAX_EAGER_BYTES,

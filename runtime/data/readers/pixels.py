@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from diamond.runtime.data.options import Framing
+from diamond.runtime.data.dataset import Framing
 from diamond.runtime.failures import DataError, as_data_error
 
 CHANNELS = 3

@@ -344,18 +344,9 @@ class _Site:
         self.meter.policies = policies
         check_budgets(scheme, self._run.path, policies, note)
         self._obtain_files(link, scheme)
-        has_own = bool(options.policies)
-        reading = options.descriptions, rules
-        setup = SiteSetup(
-            scheme,
-            site,
-            options.root,
-            policies,
-            has_own,
-            note,
-            self._tokenizer,
-            *reading,
-        )
+        limits = options.root, policies, bool(options.policies)
+        reading = self._tokenizer, options.descriptions, rules
+        setup = SiteSetup(scheme, site, *limits, note, *reading)
         mark_masked(self._run.path, is_masked(scheme))
         if is_masked(scheme):
             own = self._file.run, self._run.path, options.policies.values()

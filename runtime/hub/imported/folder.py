@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from diamond.dsl.check.imported import find_import_problem
 from diamond.dsl.vocabulary import Images, Policy, Text
 from diamond.dsl.vocabulary.hub import imported
-from diamond.runtime.data.options import Framing, ReadOptions
+from diamond.runtime.data.dataset import Framing
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.files import read_regular

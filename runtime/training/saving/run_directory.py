@@ -10,23 +10,29 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime.buckets.homes import NOT_A_RUN, find_home
-from diamond.runtime.buckets.logs import join_pieces
-from diamond.runtime.buckets.unsent import RECORD_FILE
+from diamond.runtime.checkpoints.homes import NOT_A_RUN, find_home
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.storage import files, lock
+from diamond.runtime.storage.log_pieces import join_pieces
 from diamond.runtime.storage.run_layout import (
     CRASH_FILE,
     EVENTS_FILE,
     METRICS_FILE,
     RUN_INFO_FILE,
+    SENT_RECORD_FILE,
     RunDirectory,
 )
 from diamond.runtime.storage.visibility import refresh, wait_until_visible
 
 # A supervisor, an interrupted start or a bucket's copy creates these before `run.json`.
-_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE, RECORD_FILE)
+_EARLY_FILES = (
+    lock.RUN_LOCK,
+    lock.RESTART_LOCK,
+    CRASH_FILE,
+    EVENTS_FILE,
+    SENT_RECORD_FILE,
+)
 # Not the user's either: a claim, and the names under which NFS and FUSE keep a deleted
 # file while it is open.
 _TRANSIENT_PREFIXES = (files.CLAIM_SUFFIX, ".nfs", ".fuse_hidden")

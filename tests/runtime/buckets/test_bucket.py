@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from diamond.runtime.assembly.homes import open_to_read
 from diamond.runtime.buckets import bucket as bucket_module
 from diamond.runtime.buckets import clients
-from diamond.runtime.buckets.bucket import NUM_THREADS, PIECE_BYTES, Bucket, Entry
-from diamond.runtime.buckets.homes import open_to_read
+from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry
 from diamond.runtime.failures import SetupError
+from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 from diamond.runtime.storage.lock import find_owner
 
 RUN = Path("s3/lab/run")

@@ -5,6 +5,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.homes import open_root
 from diamond.runtime.buckets import data_cache
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
@@ -15,7 +16,7 @@ from diamond.runtime.failures import DataError, SetupError
 def fetch(memory, pattern, url="s3://lab/a"):
     text = f'model transformer {{}}\ndata text {{ files = "{pattern}" }}'
     notes = []
-    root = data_cache.open_root(url, load_text(text, "a.diamond")[0], notes.append)
+    root = open_root(url, load_text(text, "a.diamond")[0], notes.append)
     paths = (path for path in root.rglob("*") if path.is_file())
     return {str(x.relative_to(root)): x.read_bytes() for x in paths}, notes
 

@@ -1,7 +1,7 @@
 import pytest
 
+from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.buckets import logs
-from diamond.runtime.buckets.homes import open_to_read, to_run_path
 from diamond.runtime.storage import files
 from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.buckets import URL, fail, training, wait_for_upload

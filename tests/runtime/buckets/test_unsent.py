@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 
+from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.buckets import homes, publisher
-from diamond.runtime.buckets.homes import open_to_read, to_run_path
 from diamond.runtime.failures import RunError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import find_copies

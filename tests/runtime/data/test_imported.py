@@ -10,7 +10,8 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Images, Imported, Scheme, Table, Text
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data import DataError
-from diamond.runtime.data.options import Framing, ReadOptions
+from diamond.runtime.data.dataset import Framing
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.readers.pixels import decode_image
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun

@@ -1,0 +1,64 @@
+"""Turns the places that a user names, which may be in buckets, into local paths."""
+
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from diamond.dsl.check.pretrained import locate_configs
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.checkpoints.homes import find_home, set_home_of_copies
+from diamond.runtime.storage.bucket_paths import is_copy, parse_url
+from diamond.runtime.storage.files import to_local_path
+
+
+def to_run_path(name: str | os.PathLike[str]) -> Path:
+    """Returns a run directory, or its local copy, without contacting any bucket.
+
+    Raises:
+        UrlError: If it is a URL of another kind.
+    """
+    location = parse_url(name)
+    # A worker is given the path of the copy that its supervisor has made.
+    if location is None and not is_copy(to_local_path(name)):
+        return to_local_path(name)
+    from diamond.runtime.buckets.homes import BucketCopy, find_copy
+
+    set_home_of_copies(BucketCopy)
+    return find_copy(location) if location else to_local_path(name)
+
+
+def open_to_read(name: str | os.PathLike[str]) -> Path:
+    """Like `to_run_path`, with the run's current logs and list of checkpoints there."""
+    path = to_run_path(name)
+    find_home(path).refresh()
+    return path
+
+
+def open_root(
+    name: str | os.PathLike[str], scheme: Scheme, note: Callable[[str], None]
+) -> Path:
+    """Returns the directory of a scheme's files, after downloading any from a bucket.
+
+    Raises:
+        SetupError: If the bucket cannot be read, or the files exceed the cache.
+    """
+    path = to_run_path(name)  # The files may include a run that `pretrained` names.
+    if (location := parse_url(name)) is None:
+        return path
+    from diamond.runtime.buckets.data_cache import download_root
+
+    return download_root(location, scheme, note)
+
+
+def read_configs_from(root: str) -> AbstractContextManager[None]:
+    """Has the checker take the sizes of a `pretrained` model from below `root`."""
+
+    def locate(folder: str) -> Path:
+        if (location := parse_url(root)) is None:
+            return to_local_path(root) / folder
+        from diamond.runtime.buckets.data_cache import download_config
+
+        return download_config(location, folder)
+
+    return locate_configs(locate)

@@ -1,0 +1,95 @@
+"""Where a run lives: on a disk that its processes share, or somewhere else.
+
+All code reads and writes a run as an ordinary directory. It asks the directory's home
+to fetch files before it reads them, and to keep what it writes. For a `Disk` there is
+next to nothing to do. A directory that is only a copy of a bucket has a subclass as its
+home, which `assembly/homes.py` names to `set_home_of_copies` when it first sees a URL.
+"""
+
+import contextlib
+import re
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.processes.peers import EveryRank, Peers
+from diamond.runtime.storage.bucket_paths import is_copy
+from diamond.runtime.storage.log_pieces import join_pieces
+
+NoteFn = Callable[[str], None]
+NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
+
+
+class Disk:
+    """The home of a run on a disk, where whatever is written is already in its place.
+
+    Attributes:
+        is_shared: Whether all processes see the same directory.
+        url: The bucket's URL, if any.
+        way_to_space: Advice for a disk that is too small.
+    """
+
+    is_shared, url = True, ""
+    way_to_space = "choose an output directory on another disk"
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def refresh(self) -> None:
+        """Brings the logs and the list of checkpoints up to date."""
+        # The logs of a run that was copied from a bucket may still be in pieces.
+        with wrap_os_errors(
+            f"the pieces of the logs in {self._folder} cannot be joined"
+        ):
+            join_pieces(self._folder)
+
+    def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
+        """Gets those of a checkpoint's files that exist, for the caller to verify."""
+
+    def list_shards(self, checkpoint: Path) -> list[str]:
+        """Returns what `fetch` can get of a checkpoint, whatever its manifest says."""
+        return []
+
+    def hold(self, peers: Peers, note: NoteFn) -> AbstractContextManager[None]:
+        """Makes what is written in the block durable by its end. All ranks call it."""
+        return contextlib.nullcontext()
+
+    def check_held(self) -> None:
+        """Raises `RunError` if the run may write no more."""
+
+    def check_for_ledger(self) -> None:
+        """Raises `SetupError` unless a write is durable as soon as it returns."""
+        if not self.is_shared:
+            raise SetupError(
+                "`privacy` and a daily quota record each use before it happens, but a "
+                f"killed run may not have sent its last records to {self.url}: choose "
+                "an output directory on a disk"
+            )
+
+    def on_each_disk(self, peers: Peers) -> Peers:
+        """Returns peers whose `run_on_first` reaches every copy of the directory."""
+        return peers if self.is_shared else EveryRank(peers)
+
+
+# A copy's home knows what it has fetched and whether it is uploading, so it is kept.
+_copies: dict[Path, Disk] = {}
+_home_of_copies: type[Disk] | None = None
+
+
+def set_home_of_copies(cls: type[Disk]) -> None:
+    """Has `find_home` use this class for the local copies of buckets."""
+    global _home_of_copies
+    _home_of_copies = cls
+
+
+def find_home(path: Path) -> Disk:
+    """Returns the home of the run directory `path`. A student has its teacher's."""
+    if not is_copy(path):
+        return Disk(path)
+    # To treat a copy as a disk would lose the run when the copy is deleted.
+    if _home_of_copies is None:
+        raise SetupError(f"{path} is only a copy of a bucket: give the bucket's URL")
+    if re.fullmatch(r"student-\d+", path.name) and path.parent in _copies:
+        path = path.parent
+    return _copies.setdefault(path, _home_of_copies(path))
