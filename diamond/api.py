@@ -46,7 +46,7 @@ from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import no_log, pass_warnings
+from diamond.runtime.data.dataset import no_log
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.python.user_data import infer_batch_shapes
@@ -59,6 +59,7 @@ from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.contract import Sums
+from diamond.runtime.system.notes import WarningNote, pass_warnings
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
@@ -248,11 +249,11 @@ def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:
     """
     if scheme.data is None:
         raise ValueError(f"scheme `{scheme.name}` has no `data` block")
-    doubts: list[str] = []
+    doubts: list[WarningNote] = []
     log = pass_warnings(doubts.append)
     data = open_scheme_data(scheme, open_root(root, scheme, log), log=log)
     for doubt in doubts:
-        warnings.warn(doubt.removeprefix("warning: "), stacklevel=2)
+        warnings.warn(doubt.message, stacklevel=2)
     return data
 
 

@@ -229,6 +229,12 @@ def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():
         assert not found, path
 
 
+def test_a_warning_has_a_level_and_not_only_a_word():
+    files = (ROOT / "runtime").rglob("*.py")
+    spelled = {path.name for path in files if '"warning: ' in path.read_text()}
+    assert spelled == {"notes.py"}
+
+
 def test_the_language_imports_nothing_heavy():
     files = list((ROOT / "dsl").rglob("*.py"))
     assert len(files) > 20

@@ -28,6 +28,7 @@ from diamond.runtime.assembly.preflight import check_sites, preflight
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsCallback
@@ -99,10 +100,11 @@ def launch_islands(
             job.store.checkpoints.check_free_space(_estimate_state(job))
         # A last round may go past the length, so only a shortened run is meant.
         if min(start_step, saved.get("steps", 0)) > scheme.train.steps:
-            progress.note(
-                f"warning: {run.path} is already at step {start_step:,}, beyond the "
+            warning = as_warning(
+                f"{run.path} is already at step {start_step:,}, beyond the "
                 f"{scheme.train.steps:,} steps of the scheme"
             )
+            progress.note(warning)
         if start_step >= scheme.train.steps:
             progress.note(
                 f"evaluating step {start_step:,}; raise `train.steps` to continue"

@@ -31,6 +31,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 
@@ -50,10 +51,11 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
         scheme = keep_format_1_model(scheme, options.root, options.log)
     data = options.rules.unset_empty_inputs(scheme.data, scheme.model)
     if data != scheme.data and not find_regime(scheme.model).has_gradients:
-        options.log(
-            "warning: this run began when `inputs = []` took all columns, and keeps "
+        warning = as_warning(
+            "this run began when `inputs = []` took all columns, and keeps "
             "them: train in a new directory to take none"
         )
+        options.log(warning)
     return replace(scheme, data=data)
 
 

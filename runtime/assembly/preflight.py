@@ -21,6 +21,7 @@ from diamond.runtime.data.python.user_datasets import FunctionDataset, count_hel
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Engine
@@ -58,7 +59,7 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
             )
     idle = describe_idle_settings(train, data)
     for warning in (*idle, *describe_narrow_arithmetic(data, task)):
-        note(f"warning: {warning}")
+        note(as_warning(warning))
     if (ignore := getattr(train.loss, "ignore", None)) is not None:
         targets = np.asarray(data.held_out().get("y", ()))
         if targets.size and (targets == ignore).all():
@@ -87,7 +88,7 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
         text = "\n".join([*comparison.format_differences(grave), comparison.WAY_OUT])
         if not session.peers.run_on_first(run.list_saved_steps):
             raise DataError(text)
-        note(f"warning: {text}")
+        note(as_warning(text))
 
 
 def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -> None:

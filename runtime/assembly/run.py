@@ -28,6 +28,7 @@ from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import DISCLOSURES
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
@@ -140,7 +141,9 @@ def run_session(
         if not session.regime.has_gradients:
             store.meta["way_out"] = "choose another output directory"
         if session.has_user_metrics and not count_held_out(session.data):
-            progress.note("warning: `metrics` have no effect, as no data is held out")
+            progress.note(
+                as_warning("`metrics` have no effect, as no data is held out")
+            )
         elif session.has_user_metrics:
             with progress.show_activity("trying the metrics"):
                 try_evaluation(engine, session.data, scheme.train.seed)

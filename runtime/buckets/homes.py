@@ -32,7 +32,7 @@ from diamond.runtime.buckets.lease import (
 )
 from diamond.runtime.buckets.publisher import LOST_FILE, Publisher
 from diamond.runtime.buckets.uploader import CHECKPOINT, Uploader
-from diamond.runtime.checkpoints.homes import NOT_A_RUN, Disk, NoteFn
+from diamond.runtime.checkpoints.homes import NOT_A_RUN, Disk
 from diamond.runtime.failures import (
     PeerLostError,
     RunError,
@@ -58,6 +58,7 @@ from diamond.runtime.storage.run_layout import (
     SENT_RECORD_FILE,
 )
 from diamond.runtime.system.background import map_in_background
+from diamond.runtime.system.notes import NoteFn
 
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}  # A supervisor may write them first.
 

@@ -39,6 +39,7 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import RUN_INFO_FILE
 from diamond.runtime.system.background import run_in_background
+from diamond.runtime.system.notes import as_warning
 
 ROUND_SECONDS = 1.0
 LOG_SECONDS = 10.0  # How often the logs are sent between two checkpoints.
@@ -128,7 +129,7 @@ class Publisher:
                     return
                 self._folder.mkdir(parents=True, exist_ok=True)
                 files.write_atomic(self._folder, LOST_FILE, str(error).encode())
-                self._note(f"warning: {error}")
+                self._note(as_warning(error))
                 raise
             except StoreError as error:
                 self._is_away = isinstance(error, AwayError)
@@ -136,7 +137,7 @@ class Publisher:
                     raise
                 if self._failing_since is None:
                     self._failing_since = time.monotonic()
-                    self._note(f"warning: {error}; saving on this disk meanwhile")
+                    self._note(as_warning(f"{error}; saving on this disk meanwhile"))
             else:
                 if self._failing_since is not None:
                     self._note(f"{self._bucket.url} is up to date again")

@@ -36,6 +36,7 @@ from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.storage.lock import read_clock
 from diamond.runtime.storage.run_layout import RUN_INFO_FILE, SENT_RECORD_FILE
 from diamond.runtime.system.background import run_in_background
+from diamond.runtime.system.notes import as_warning
 
 # A copy has this folder and its record beside the run's files. A name with a leading
 # dot is never sent.
@@ -188,10 +189,11 @@ def send_unsent(
             reason = "the bucket has changed since"
             if not has_moved_on:
                 reason = "the other processes' shares of it are not on these hosts"
-            note(
-                f"warning: {copy.path} has {max(copy.saved)}, which never reached "
+            warning = as_warning(
+                f"{copy.path} has {max(copy.saved)}, which never reached "
                 f"{url}. It is not used because {reason}; delete it unless you need it"
             )
+            note(warning)
     return has_sent
 
 

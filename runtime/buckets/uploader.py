@@ -21,6 +21,7 @@ from diamond.runtime.storage import files
 from diamond.runtime.storage.log_pieces import to_log_name
 from diamond.runtime.storage.run_layout import MANIFEST_FILE, RUN_INFO_FILE
 from diamond.runtime.system.background import map_in_background
+from diamond.runtime.system.notes import as_warning
 
 CHECKPOINT = r"(?:student-\d+/)?checkpoints/(?:step-\d+|frozen-\w+)"
 _LOCAL_ONLY = re.compile(rf"{CHECKPOINT}/.*|.*(lock|{files.PARTIAL_SUFFIX})|\..*")
@@ -124,7 +125,7 @@ class Uploader:
                         shards += self.bucket.list_all(f"{name}/state")
                     except ObjectNameError as error:
                         self._undeletable.add(name)
-                        self._note(f"warning: {error}")
+                        self._note(as_warning(error))
         # The manifests go first, so that no reader finds a checkpoint without shards.
         self._delete(manifests)
         self._delete(shards)

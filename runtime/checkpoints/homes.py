@@ -8,7 +8,7 @@ home, which `assembly/homes.py` names to `set_home_of_copies` when it first sees
 
 import contextlib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -16,8 +16,8 @@ from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.processes.peers import EveryRank, Peers
 from diamond.runtime.storage.bucket_paths import is_copy
 from diamond.runtime.storage.log_pieces import join_pieces
+from diamond.runtime.system.notes import NoteFn
 
-NoteFn = Callable[[str], None]
 NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
 
 

@@ -39,6 +39,7 @@ from diamond.runtime.planning.calibration import find_machine
 from diamond.runtime.policy.daily_limit import allows_extra_evaluations
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.storage.files import find_cache_directory
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.options import count_mesh_devices
 from diamond.runtime.training.trial import prepare_trials
 
@@ -176,10 +177,11 @@ def _warn_of_doubts(candidates: Sequence[Candidate]) -> None:
             subject = "losses"
         else:
             continue
-        print_note(
-            f"warning: {first.label} and {other.label} have different {subject}, so "
+        warning = as_warning(
+            f"{first.label} and {other.label} have different {subject}, so "
             "the target may not be the same quality for both"
         )
+        print_note(warning)
         break
     unlinked, instant = [], []
     for candidate in candidates:
@@ -191,9 +193,10 @@ def _warn_of_doubts(candidates: Sequence[Candidate]) -> None:
                 instant.append(axis.name)
     if unlinked:
         names = join_words(dict.fromkeys(unlinked), "and")
-        print_note(
-            f"warning: messages over {names} take no time here: "
+        warning = as_warning(
+            f"messages over {names} take no time here: "
             "give a `link` in `hardware`, or --link for the outermost replicas"
         )
+        print_note(warning)
     if instant:
         note_zero_latency(label_axis(instant))

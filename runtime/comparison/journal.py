@@ -16,6 +16,7 @@ from typing import Any
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.storage.files import open_regular, sync, try_flock
 from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.system.notes import as_warning
 
 # Format 2 only adds keys, those for reports, so a journal of format 1 is appended to.
 FORMAT = 2
@@ -95,7 +96,7 @@ class Journal:
                 del self._writable_paths[0]
                 loss = f"; a kill will lose new results: {self._way_out}"
                 self._note(
-                    f"warning: {path} cannot be written: {format_reason(error)}"
+                    as_warning(f"{path} cannot be written: {format_reason(error)}")
                     + ("" if self._writable_paths else loss)
                 )
         return None

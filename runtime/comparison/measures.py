@@ -33,6 +33,7 @@ from diamond.runtime.comparison.trials import (
     make_synchronous,
 )
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.system.notes import as_warning
 
 # Tuning uses `train.seed` plus this, which no measurement does: the seed that chose a
 # winner has been lucky for it.
@@ -266,7 +267,7 @@ def _measure_efficiency(
                 else trainer.inspect(label, scheme, candidate.root)
             )
         except (SchemeError, InvalidSchemeError) as error:
-            trainer.note(f"warning: the {label} cannot be trained: {error}")
+            trainer.note(as_warning(f"the {label} cannot be trained: {error}"))
             return None
     best = counterparts[_tune(counterparts, trainer, lambda _, steps: steps)]
     steps = []

@@ -51,11 +51,6 @@ def gather_locally(function: Callable[[], Any]) -> list[Any]:
     return [function()]
 
 
-def pass_warnings(log: LogFn) -> LogFn:
-    """Returns a `LogFn` that hands only warnings to `log`."""
-    return lambda text: log(text) if text.startswith("warning: ") else None
-
-
 def merge_dicts(dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
     """Returns the union of mappings, e.g. of the files of several fingerprints."""
     return {key: value for mapping in dicts for key, value in mapping.items()}

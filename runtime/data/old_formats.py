@@ -25,6 +25,7 @@ from diamond.runtime.data.dataset import Framing, LogFn
 from diamond.runtime.data.paths import find_files
 from diamond.runtime.data.readers import corpus
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.system.notes import as_warning
 
 T = TypeVar("T")
 # A reader that has applied an old rule adds one of these to `inputs.json`, where it
@@ -88,10 +89,11 @@ def find_rules(number: int | None) -> Rules:
 
 def warn(log: LogFn, fault: str) -> None:
     """Tells the user of something that the run reads wrongly."""
-    log(
-        f"warning: this run reads its data as diamondc 0.1.0 did, so {fault}: train "
+    warning = as_warning(
+        f"this run reads its data as diamondc 0.1.0 did, so {fault}: train "
         "in a new directory to read it correctly"
     )
+    log(warning)
 
 
 def read_corpus(

@@ -42,6 +42,7 @@ from diamond.runtime.inference.tree_inputs import (
     open_tree,
 )
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables import description as described
 from diamond.runtime.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 
@@ -149,19 +150,21 @@ def _wrap_values(
     notices = []
     inputs = list_inputs(form)
     if forward is None and FORMS in form and inputs is None:
-        notices.append(
-            "warning: `inputs` go to the model as they are, but the loss did not pass "
+        warning = as_warning(
+            "`inputs` go to the model as they are, but the loss did not pass "
             f"it the plain arrays: prepare them alike, or {FORWARD_ADVICE}"
         )
+        notices.append(warning)
     if tree is not None:
         return NewExamples(
             tree.num_examples, tree.read, notices=notices, apply=tree.apply
         )
     if inputs is not None and len(inputs) > 1:
-        notices.append(
-            "warning: the model gets one array, but in training it got "
+        warning = as_warning(
+            "the model gets one array, but in training it got "
             f"{join_words(inputs, 'and')}: pass them all, in the form of the data"
         )
+        notices.append(warning)
     with as_data_error("`inputs` cannot be read", (ValueError,)):
         array = np.asarray(order_columns("inputs", source, read_forms(form).get("x")))
     return _wrap_array(run, form, array, "`inputs`")._replace(notices=notices)

@@ -32,6 +32,7 @@ from diamond.runtime.privacy.promise import (
 )
 from diamond.runtime.privacy.sampling import PrivateBatches, Sampling
 from diamond.runtime.storage.run_layout import LEDGER_FILE, PRIVACY_FILE, RunDirectory
+from diamond.runtime.system.notes import as_warning
 
 # A run has spare steps beyond its length, for those that a crash or a rollback repeats.
 # This share of them costs about 2 % more noise.
@@ -79,10 +80,11 @@ def check_budgets(
             spent = ledger.count_spent("epsilon", name)
             note(f"other runs have spent {spent:g} of epsilon = {policy.epsilon:g}")
     if not keeps_evaluations(policies.values()):
-        note(
-            "warning: no policy with an `epsilon` applies, so nothing adds this run to "
+        warning = as_warning(
+            "no policy with an `epsilon` applies, so nothing adds this run to "
             "others on the same rows: give one with `--policy`"
         )
+        note(warning)
 
 
 class Budget:
@@ -307,8 +309,10 @@ def warn_of_delta(sampling: Sampling | None) -> list[str]:
     if sampling is None or sampling.privacy.delta * max(sampling.site_rows) < 1:
         return []
     return [
-        f"warning: with {max(sampling.site_rows):,} rows, this `delta` would allow "
-        "publishing some of them: lower it"
+        as_warning(
+            f"with {max(sampling.site_rows):,} rows, this `delta` would allow "
+            "publishing some of them: lower it"
+        )
     ]
 
 
@@ -330,8 +334,8 @@ def _advise_on_crashes(
     steps = scheme.train.steps
     last_step = saved_step + booking.steps - booking.num_drawn
     if (spare := last_step - steps) < 0:
-        return (
-            f"warning: repeated steps have used so much of the budget that the run "
+        return as_warning(
+            f"repeated steps have used so much of the budget that the run "
             f"stops at step {last_step:,}: to end there in order, set `steps` to it"
         )
     # The worst crash comes just before a checkpoint is whole. One program has then read

@@ -16,13 +16,14 @@ import json
 import selectors
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes.addresses import get_host, is_loopback
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.system.notes import NoteFn
 
 # Time before a process tells the user, once, that it is still waiting.
 NOTICE_DELAY_SECONDS = 5.0
@@ -33,8 +34,6 @@ RETRY_SECONDS = 0.5
 # Longest valid message. Anything longer comes from an unrelated program.
 MAX_LINE_BYTES = 4096
 MAX_LISTED_RANKS = 8
-
-NoteFn = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from diamond.runtime.sums.explain import (
     rewrite_equations,
 )
 from diamond.runtime.sums.passes import Passes
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Backend, Outputs, Wrapper
 from diamond.runtime.training.metrics import NOT_CONVERGED
 from diamond.runtime.training.session import Method, Session
@@ -102,10 +103,10 @@ def open_session(scheme: Scheme, data: Dataset, options: ReadOptions) -> Session
     takes_views = isinstance(scheme.model, Regression)
     passes = Passes(model, columns, data, num_devices, seed, takes_views)
     if model.measure is None and count_held_out(data):
-        options.log(
-            "warning: this model neither fits nor scores held-out rows: set "
-            "`held_out = 0.0`"
+        warning = as_warning(
+            "this model neither fits nor scores held-out rows: set `held_out = 0.0`"
         )
+        options.log(warning)
     steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)
     scheme = replace(scheme, train=replace(scheme.train, steps=steps))
     inputs, method = {COLUMNS: columns._asdict()}, BySums(passes)

@@ -47,6 +47,7 @@ from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 if TYPE_CHECKING:
@@ -197,10 +198,11 @@ class Search(Standings):
         values = self._proposer.propose() if self._proposer else {}
         latest = self.trials[-MAX_FAILURES:]
         if sum(trial.status == "failed" for trial in latest) == MAX_FAILURES:
-            self._note(
-                f"warning: {self.name}: {MAX_FAILURES} trials in a row failed, so the "
+            warning = as_warning(
+                f"{self.name}: {MAX_FAILURES} trials in a row failed, so the "
                 "search ends: list values in `vary` that go together"
             )
+            self._note(warning)
             values = None
         if values is None:
             self._is_exhausted = True

@@ -24,6 +24,7 @@ from diamond.runtime.policy.daily_limit import find_quota_share
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Trial
+from diamond.runtime.system.notes import WarningNote, as_warning
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.stop_requests import PausedError
 from diamond.runtime.training.trial import Outcome, Status, run_trial
@@ -146,7 +147,7 @@ class Slice(Progress):
             subject = "held-out examples"
         else:
             return
-        self._note(f"warning: the trials of {search.name} have different {subject}")
+        self._note(as_warning(f"the trials of {search.name} have different {subject}"))
 
     def report_evaluation(self, step: int, metrics: dict[str, float]) -> None:
         """Ends the trial in all processes if the first one prunes it."""
@@ -225,5 +226,5 @@ class Slice(Progress):
 
     def note(self, text: str) -> None:
         """Passes on warnings and signals, and drops what every run says."""
-        if text.startswith("warning:") or self._signal is not None:
+        if isinstance(text, WarningNote) or self._signal is not None:
             self._note(text)

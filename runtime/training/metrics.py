@@ -27,6 +27,7 @@ from typing import Any, BinaryIO, TypeAlias, TypeGuard
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
+from diamond.runtime.system.notes import as_warning
 
 # The log has no limit, so it is read line by line. One line has room for the metrics of
 # 100,000 sites, and a file with a longer line is not a log.
@@ -37,8 +38,8 @@ RESTARTS_COMPARISON = "restarts_comparison"
 EVALUATION_KEYS = "evaluation", RESTARTS_COMPARISON  # for `extract_evaluations`
 # Marks the step after which a model that learns by sums is done.
 CONVERGED = "converged"
-NOT_CONVERGED = (
-    "warning: the model has not converged: raise `train.steps` to continue, or start "
+NOT_CONVERGED = as_warning(
+    "the model has not converged: raise `train.steps` to continue, or start "
     "anew with a larger `tolerance`"
 )
 Metrics = dict[str, float]

@@ -13,6 +13,7 @@ from diamond.runtime.console.progress import Progress, Stopwatch
 from diamond.runtime.failures import format_reason
 from diamond.runtime.processes import Peers
 from diamond.runtime.storage import files
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
 
 NUM_TRACED_STEPS = 5
@@ -109,4 +110,4 @@ class Profiler:
         self._is_tracing, self._first_step = True, step + 1
 
     def _warn(self, reason: str) -> None:
-        self.progress.note(f"warning: no profile was written: {reason}")
+        self.progress.note(as_warning(f"no profile was written: {reason}"))

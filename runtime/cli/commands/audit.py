@@ -8,6 +8,7 @@ import click
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
+from diamond.runtime.system.notes import as_warning
 
 
 @click.command(epilog=options.format_examples("diamondc audit runs/study"))
@@ -48,7 +49,7 @@ def audit(run: Path, output_format: str) -> None:
     total = format_bytes(sum(row["bytes"] for row in summary[SENT].values()))
     lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
     if count := summary["damaged_lines"]:
-        lines.append(f"warning: {format_count(count, 'line')} cannot be read")
+        lines.append(as_warning(f"{format_count(count, 'line')} cannot be read"))
     for line in lines:  # A log from elsewhere must not steer a terminal.
         click.echo("".join(filter(str.isprintable, line)))
 

@@ -104,10 +104,10 @@ def explain(
         from diamond.runtime.assembly.explanation import explain_session
         from diamond.runtime.assembly.homes import open_root
         from diamond.runtime.assembly.session import open_session
-        from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.federation.link_bytes import describe_link
         from diamond.runtime.planning.calibration import find_machine
+        from diamond.runtime.system.notes import pass_warnings
 
     if policy_file or descriptions:
         raise click.UsageError("--policy and --site-data are one site's: add --site N")

@@ -12,6 +12,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.system.notes import as_warning
 
 
 @click.command(
@@ -55,7 +56,7 @@ def export(
     from diamond.runtime.inference.export import export_weights
 
     def warn(text: str) -> None:
-        print_note(f"warning: {text}")
+        print_note(as_warning(text))
 
     step = export_weights(run, to, adapter=adapter, dtype=dtype, warn=warn)
     if output_format == "json":

@@ -24,6 +24,7 @@ from diamond.runtime.cli.scheme import (
 )
 from diamond.runtime.cli.site_data import Descriptions, site_data
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
 
 MAX_MAIL_BYTES = 2**20
@@ -130,7 +131,7 @@ def join(
         if not earlier.covers:
             click.echo(text, err=True)
         if policy is None:
-            print_note("warning: without --policy, this site accepts any scheme")
+            print_note(as_warning("without --policy, this site accepts any scheme"))
         return None if earlier.covers else BY_FLAG if agrees else _ask(earlier.how)
 
     join_options = JoinOptions(

@@ -12,6 +12,7 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage.run_layout import JOURNAL_FILE
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 
 
 @click.command(
@@ -73,7 +74,7 @@ def report(run: Path, to: Path, table: str | None) -> None:
     else:
         raise click.UsageError("--to must end in .html or .csv")
     for warning in warnings:
-        print_note(f"warning: {warning}")
+        print_note(as_warning(warning))
     click.echo(f"wrote {to}")
 
 

@@ -18,6 +18,7 @@ from diamond.runtime.cli.process import hosts, join_hosts, process_options
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.search import Search
@@ -170,7 +171,9 @@ def sweep(
         except InvalidSchemeError as error:
             raise InvalidSchemeError(f"{subject.source.name}: {error}") from error
     if len({search.metric for search in searches}) > 1:
-        note_once("warning: gains in different metrics are compared: choose a --metric")
+        note_once(
+            as_warning("gains in different metrics are compared: choose a --metric")
+        )
     run_sweep(searches, seconds, note_once)
 
     def report() -> int:

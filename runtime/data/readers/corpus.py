@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.system.notes import as_warning
 
 # Opening a corpus holds its files, their concatenation and its split at the same time.
 NUM_COPIES = 3
@@ -114,10 +115,11 @@ def read_documents(
         start = len(codecs.BOM_UTF8) if data.startswith(codecs.BOM_UTF8) else 0
         documents.append(np.frombuffer(data, np.uint8)[start:])
         if CHAT_RECORD.match(data, 0, HEAD_BYTES):
-            log(
-                f"warning: {path} has conversations, which `data text` learns as JSON, "
+            warning = as_warning(
+                f"{path} has conversations, which `data text` learns as JSON, "
                 "with braces and quotes: use `data chats`"
             )
+            log(warning)
     if problems:
         count = format_count(len(problems), "file")
         log(f"{problems[0]}; training on the raw bytes of {count} of this kind")

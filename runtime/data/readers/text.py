@@ -38,6 +38,7 @@ from diamond.runtime.data.readers.corpus import (
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.deprecated import OldDatasetNames
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.system.notes import as_warning
 
 BYTE_VOCAB_SIZE = 256
 # Bytes in the default corpus, small enough to load without noticeable delay.
@@ -195,12 +196,13 @@ def _may_cut_attention(fact: str, is_raw: bool, log: LogFn) -> bool:
     if is_raw:
         old_formats.warn(log, f"attention is cut where the separator {fact}")
         return True
-    log(
-        f"warning: the separator {fact}, so attention is not cut at any separator, "
+    warning = as_warning(
+        f"the separator {fact}, so attention is not cut at any separator, "
         "which could hide a question from its answer: set `separator` to a token that "
         "the files do not contain, or `split_files = true` if it divides a file into "
         "unrelated documents"
     )
+    log(warning)
     return False
 
 

@@ -14,6 +14,7 @@ from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.notes import as_warning
 
 LABELS, MASK = "labels", "attention_mask"
 IGNORE = "`loss = cross_entropy(ignore = -100)`"
@@ -29,7 +30,7 @@ def align_tokens(
     is_known = isinstance(loss, CrossEntropy) or x.shape != y.shape
     if not (has_tokens and is_known and isinstance(model, Transformer | Imported)):
         if mask is not None:
-            log(f"warning: the model does not get `{MASK}`: use `diamond.dataset`")
+            log(as_warning(f"the model does not get `{MASK}`: use `diamond.dataset`"))
         return x, y
     if mask is not None and mask.shape == (len(x), x.shape[1] + 1):
         mask = mask[:, :-1]  # It is that of the tokens before the user shifted them.
@@ -75,10 +76,11 @@ def _needs_shift(
                 "the targets as they are to be trained, under another name"
             )
         if are_inputs or (name == LABELS and following.sum() < counts.sum() / 2):
-            log(
-                f"warning: the targets `{name}` are not the next tokens, and are "
+            warning = as_warning(
+                f"the targets `{name}` are not the next tokens, and are "
                 f"trained as they are: only `{LABELS}` that copy the inputs are shifted"
             )
+            log(warning)
         return False
     if is_lazy:
         raise DataError(f"`{name}` is too large to shift: store the next tokens in it")

@@ -22,6 +22,7 @@ from diamond.runtime.federation.results import RESULT_KEYS, get_model_step
 from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.system.notes import as_warning
 
 AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
 # What a site is doing, besides the kind of the message whose answer it awaits.
@@ -75,10 +76,11 @@ class Handover:
             refused |= self._answer_sites(missing)
             self._receive()
         if not self._record.has_model:
-            self._note(
-                f"warning: the model of step {self._step:,} is not saved here: the "
+            warning = as_warning(
+                f"the model of step {self._step:,} is not saved here: the "
                 "sites that have it are away, or their policies have no room to send it"
             )
+            self._note(warning)
         if left := sorted(list_sites().difference(self._record.served)):
             names = label(*left)
             self._note(f"the model has not reached site {names}: serve again for that")

@@ -44,6 +44,7 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.hub.imported.folder import Listing
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.sites.comparison import (
     WAY_OUT,
     compare_sites,
@@ -289,7 +290,7 @@ class Reception:
     def _warn(self, guest: Guest, phrase: str) -> None:
         if (text := clean_text(f"site {guest.site} {phrase}")) not in guest.warnings:
             guest.warnings.append(text)
-            self.note(f"warning: site {self.label(guest.site)} {clean_text(phrase)}")
+            self.note(as_warning(f"site {self.label(guest.site)} {clean_text(phrase)}"))
 
     def _check_form(self, kind: str, value: Any) -> None:
         if kind == protocol.SUMMARY:

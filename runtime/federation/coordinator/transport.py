@@ -34,6 +34,7 @@ from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.robust import describe_few_holders
 from diamond.runtime.federation.study import Study
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 SAVE_SECONDS = 60.0  # between checkpoints, if the scheme sets no interval
@@ -322,7 +323,7 @@ class SiteTransport:
                 subject = f"site {label} found a value of step {header['step']:,}"
                 message = Message({**header, "reason": f"{subject} not finite"})
                 if site.instruction.ends_run:  # No rollback reaches those that ended.
-                    self._note(f"warning: {subject} not finite, and gave no metrics")
+                    self._note(as_warning(f"{subject} not finite, and gave no metrics"))
             case "saved":
                 if not self._record_checkpoint(site):
                     return

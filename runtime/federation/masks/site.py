@@ -41,6 +41,7 @@ from diamond.runtime.federation.site.guard import require
 from diamond.runtime.federation.study import Study
 from diamond.runtime.privacy.promise import keeps_evaluations
 from diamond.runtime.storage.masks import read_masks
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
 from diamond.runtime.tables.sites import moments
 from diamond.runtime.tables.wildcards import select_columns
@@ -184,7 +185,7 @@ class DescribingLink:
         )
         for name in (name for name in unlike if name not in accepted):
             self._masks.note(
-                clean_text(f"warning: this site has {unlike[name]}: check its unit")
+                as_warning(clean_text(f"this site has {unlike[name]}: check its unit"))
             )
         return moments.put_totals(scans, totals)
 

@@ -16,6 +16,7 @@ from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, decode_numbers
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 
@@ -64,7 +65,7 @@ class MaskedTransport(SiteTransport):
         steps = [x[0] for x in self._record.saved if all(x in each for each in held)]
         if self._record.saved and not steps:
             self._note(
-                "warning: no checkpoint is at all sites, so they start at step 0"
+                as_warning("no checkpoint is at all sites, so they start at step 0")
             )
         return max(steps, default=0), max(steps, default=0)
 
@@ -85,11 +86,12 @@ class MaskedTransport(SiteTransport):
             is_set = getattr(session.scheme.train, name) is not None
             # Without any held-out rows, the start has warned already.
             if is_set and count_held_out(session.data):
-                self._note(
-                    f"warning: `{name}` has no effect, because fewer sites hold out "
+                warning = as_warning(
+                    f"`{name}` has no effect, because fewer sites hold out "
                     "rows than the `sites` of their policies, so none gives its "
                     f"metrics: hold out rows at more sites, or remove `{name}`"
                 )
+                self._note(warning)
 
     def can_catch_up(self, member: int) -> bool:
         """No site ever lags behind."""
@@ -139,7 +141,7 @@ class MaskedTransport(SiteTransport):
         try:
             metrics = average_sums(study.session.task, [Sums(totals, count, bins)])
         except (ArithmeticError, ValueError):
-            self._note(f"warning: no examples can have the metrics of step {step:,}")
+            self._note(as_warning(f"no examples can have the metrics of step {step:,}"))
             return
         header = {"kind": MEASURED, "step": step, "metrics": metrics.overall}
         self._deliveries.append((member, Message(header | {"sites": []})))
@@ -148,10 +150,11 @@ class MaskedTransport(SiteTransport):
         count = len(self._deliveries)
         super()._deliver_end(member)
         if self._reports and len(self._deliveries) > count:
-            self._note(
-                "warning: a site was lost in the last evaluation, whose masks do not "
+            warning = as_warning(
+                "a site was lost in the last evaluation, whose masks do not "
                 "cancel without it, so any metrics below are from an earlier step"
             )
+            self._note(warning)
 
 
 def _add_arrays(messages: Sequence[Message]) -> list[Array]:

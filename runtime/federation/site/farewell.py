@@ -23,6 +23,7 @@ from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_r
 from diamond.runtime.federation.site.guard import list_layouts, require
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.model_inputs import CALL
 
 _DECLINE = Message({"kind": protocol.DECLINE})
@@ -65,7 +66,7 @@ def check_room(
     if total - model > limit:
         raise InvalidSchemeError(f"{problem}: {advice}")
     if total > limit:
-        note(f"warning: {problem}: {advice}, unless another site sends it")
+        note(as_warning(f"{problem}: {advice}, unless another site sends it"))
 
 
 def name_inputs(study: Study) -> str:

@@ -25,6 +25,7 @@ from diamond.runtime.federation.site.guard import require
 from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.policy.daily_limit import check_run
 from diamond.runtime.policy.enforcement import limit_passes
+from diamond.runtime.system.notes import as_warning
 
 Preview = tuple[Dataset, Study] | None
 
@@ -98,7 +99,7 @@ class SiteSetup:
         answer = self._gather(link, protocol.SUMMARY, summary, mark)
         gathered, warnings = answer["values"], answer.get("warnings")
         for warning in warnings if isinstance(warnings, list) else ():
-            self.note(f"warning: {clean_text(str(warning))}")
+            self.note(as_warning(clean_text(str(warning))))
         for value in gathered:
             try:
                 summaries.check_summary(value, scheme)

@@ -27,6 +27,7 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.hub.imported.folder import find_folder
+from diamond.runtime.system.notes import as_warning
 
 SEPARATOR = -1
 MAX_HELD_OUT = 2000  # conversations that a fraction holds out
@@ -127,10 +128,11 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
     for index in train[np.isin(source.lengths[train], other.lengths[held_out])]:
         unseen.pop(source.read(index).tobytes(), None)
     if num_seen := len(held_out) - unseen.total():
-        log(
-            f"warning: {num_seen:,} of {len(held_out):,} held-out conversations are "
+        warning = as_warning(
+            f"{num_seen:,} of {len(held_out):,} held-out conversations are "
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
+        log(warning)
     # Learned positions would not start anew with each conversation. Under `privacy`, no
     # conversation may decide which rows the others are in.
     packs = config.pack and not options.is_private

@@ -25,6 +25,7 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.files import Chat, read_chats
 from diamond.runtime.hub.chats.template import ChatTemplate
 from diamond.runtime.storage import files
+from diamond.runtime.system.notes import as_warning, restore_note
 
 FORMAT = 2  # Raise it whenever the same files would give other tokens.
 NUM_AT_ONCE, NUM_PER_REPORT = 100, 100_000
@@ -108,7 +109,7 @@ class ChatTokens:
             self._descriptor = files.open_regular(path.parent, path.name)
         weakref.finalize(self, os.close, self._descriptor)
         self.digest, lengths, notes = index
-        for note in notes:
+        for note in map(restore_note, notes):
             log(note)
         self.lengths = np.fromiter(filter(None, lengths), np.int32)
         self._stops = np.cumsum(self.lengths, dtype=np.int64)
@@ -162,10 +163,10 @@ def _write_cache(
             if len(lengths) % NUM_PER_REPORT == 0:
                 log(f"encoded {len(lengths):,} conversations (first run only)")
     empty = (source for source in paths if not any(read_chats(source)))
-    notes = [f"warning: {source} has no conversation" for source in empty]
+    notes: list[str] = [as_warning(f"{source} has no conversation") for source in empty]
     for kind, (count, place) in warnings.items():
         share = f"{count:,} of {len(lengths):,} conversations"
-        notes.append(f"warning: {share} {WARNINGS[kind]} (first: {place})")
+        notes.append(as_warning(f"{share} {WARNINGS[kind]} (first: {place})"))
     if unread:
         notes.append(f"these fields are not read: {ascii(sorted(unread))[1:-1]:.300}")
     index = _digest_file(path), lengths, notes

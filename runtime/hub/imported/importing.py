@@ -40,6 +40,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
 )
 from diamond.runtime.storage.files import rename
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights import safetensors
 
 METADATA = {"writer": "diamondc import"}
@@ -128,7 +129,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     torch.manual_seed(0)
     model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
-        log(f"warning: `{name}` is left out, so an export will lack it")
+        log(as_warning(f"`{name}` is left out, so an export will lack it"))
         (to / name).rename(folder / f"{name}.unused")
     if preprocessing["new"]:
         log(f"initialized anew: {format_names(preprocessing['new'])}")

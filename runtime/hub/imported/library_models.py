@@ -21,6 +21,7 @@ from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
+from diamond.runtime.system.notes import as_warning
 
 NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
@@ -104,7 +105,7 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
     body = tuple(f"{k}." for k, x in model.named_children() if hasattr(x, "base_model"))
     if lost := sorted(name for name in new if name.startswith(body) or not classes):
-        log(f"warning: the folder has no weights that fit {format_names(lost)}")
+        log(as_warning(f"the folder has no weights that fit {format_names(lost)}"))
     for name, layer in model.named_modules():
         if getattr(layer, "out_features", 0) == classes and not name.startswith(body):
             layer.reset_parameters()  # An old head of this size had other classes.

@@ -25,6 +25,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
     parse_json_without_code,
 )
 from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights.safetensors import read_tensors
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
@@ -143,10 +144,11 @@ def encode_files(
     if tokenizer is not None and TOKENIZER in files:
         files = _match_tokenizer(files, tokenizer.encode())
         if not files:
-            options.log(
-                f"warning: `tokenizer` has other token IDs than `{name}/{TOKENIZER}`: "
+            warning = as_warning(
+                f"`tokenizer` has other token IDs than `{name}/{TOKENIZER}`: "
                 "the model's chat template and end tokens do not carry over"
             )
+            options.log(warning)
     return {name: base64.b64encode(data).decode() for name, data in files.items()}
 
 

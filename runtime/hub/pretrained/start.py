@@ -48,6 +48,7 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.models.adapters import is_adapter_param
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.weights.lazy import LazyStack, LazyTensor, release_pages
 from diamond.runtime.weights.safetensors import read_tensors
@@ -150,11 +151,12 @@ def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
         new, old = parse_settings(config), parse_settings(restate_format_1(config))
         if misread := {key: old[key] for key in old if old[key] != new[key]}:
             settings = ", ".join(f"`{key}`" for key in misread)
-            log(
-                f"warning: this run reads `{name}` as diamondc 0.1.0 did, with another "
+            warning = as_warning(
+                f"this run reads `{name}` as diamondc 0.1.0 did, with another "
                 f"{settings} than `transformers`: train in a new directory to read it "
                 "correctly"
             )
+            log(warning)
             return replace(scheme, model=replace(model, **misread))
     return scheme
 

@@ -24,6 +24,7 @@ from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.paths import find_files
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files import foreign_process
 from diamond.runtime.tables.files.cells import TIME, ColumnType
 from diamond.runtime.tables.files.dialect import (
@@ -86,11 +87,12 @@ def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
     values = names.unique().drop_null().to_pylist()
     labels = [shorten(value) for value in values if parse_number(value) is None]
     if labels and len(values) > 2:
-        log(
-            f"warning: column `{name}` takes the codes of "
+        warning = as_warning(
+            f"column `{name}` takes the codes of "
             f"{join_words(labels[:5], 'and')} as numbers: if a label marks a gap, list "
             "it in `missing_values`"
         )
+        log(warning)
 
 
 # A sheet also has the dialect of its cells in CSV, and the number of each row.
@@ -219,7 +221,7 @@ def _choose_sheet(
             "table" + (", or set `sheet` to another" if len(sheets) > 1 else "")
         )
     for problem in too_large:
-        log(f"warning: {problem}, and is too large to search for the columns")
+        log(as_warning(f"{problem}, and is too large to search for the columns"))
     best, *equals = (x for x in counts if counts[x] == max(counts.values()))
     # `predict` has no log in which to tell of a choice.
     if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):

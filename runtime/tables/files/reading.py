@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.description import get_columns
 from diamond.runtime.tables.files.cells import FORMS, ColumnType, is_text
 from diamond.runtime.tables.files.columns import (
@@ -119,7 +120,7 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)
     for name in sorted(blocks[0].file.described.keys() - uses):
-        log(f"warning: the description has `{name}`, which the scheme does not use")
+        log(as_warning(f"the description has `{name}`, which the scheme does not use"))
     blocks = choose_labels(blocks, uses, config, may_have_classes(loss), log)
 
     def decide() -> Reading:

@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
 from diamond.runtime.data.dataset import LogFn, fold_name, format_value
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.cells import ColumnType
 from diamond.runtime.tables.files.columns import (
     read_numbers,
@@ -145,7 +146,7 @@ def choose_rows(
         causes = [*find_unmatched(cohort, (), log).values()]
         raise DataError(causes[0] if causes else f"no row is left: {text}")
     if left_out:
-        log(f"warning: {text}" if gaps and config.missing != "drop" else text)
+        log(as_warning(text) if gaps and config.missing != "drop" else text)
     return [x for x in kept if x.num_rows], cohort._replace(left_out=left_out)
 
 
@@ -187,16 +188,18 @@ def _seek_values(
     for text in names:
         found |= (meanings := list_meanings(text)).intersection(wanted)
         if fold_name(text) in folded and meanings.isdisjoint(wanted):
-            log(
-                f"warning: column `{name}` has `{shorten(text)}`, which `{setting}` "
+            warning = as_warning(
+                f"column `{name}` has `{shorten(text)}`, which `{setting}` "
                 f"does not take for `{folded[fold_name(text)]}`"
             )
+            log(warning)
     others = [shorten(x) for x in names if list_meanings(x).isdisjoint(wanted)]
     if setting == "event_class" and found and len(others) > 1:
-        log(
-            f"warning: {len(others):,} values of `{name}` count as censored, such as "
+        warning = as_warning(
+            f"{len(others):,} values of `{name}` count as censored, such as "
             f"{join_words(others[:5], 'and')}: list any gap in `missing_values`"
         )
+        log(warning)
     for value in wanted:
         yield (
             None if value in found else describe_unmatched(setting, name, value, names)

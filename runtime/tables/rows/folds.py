@@ -7,6 +7,7 @@ from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import LogFn, format_value
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 from diamond.runtime.tables.values import select_names
 from diamond.runtime.tables.wildcards import select_columns
@@ -44,10 +45,11 @@ def fold_stats(
         for name in filter(levels.get, names):  # Hashed categories list no levels.
             for value in each.values if each.exclude else ():
                 if not select_names([value], levels[name]):
-                    log(
-                        f"warning: `{config.files}` has no `{format_value(value)}` in "
+                    warning = as_warning(
+                        f"`{config.files}` has no `{format_value(value)}` in "
                         f"`{name}`: if it is spelled otherwise, it counts as `{OTHER}`"
                     )
+                    log(warning)
             column = fold_column(config, name, pa.chunked_array([levels[name]]))
             # Listing it always tells nothing, but sums cannot fit an empty level.
             always = () if is_exact else (OTHER,)

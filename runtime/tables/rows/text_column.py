@@ -20,6 +20,7 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.imported.folder import ModelFolder
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.columns import read_strings
 from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.files.source import RowBlock, count_rows
@@ -96,7 +97,7 @@ class TextColumn(NamedTuple):
         cut = f"is cut to the model's {self.length:,} tokens"
         for number, fate in ((num_empty, "is empty"), (num_cut, cut)):
             if number:
-                log(f"warning: {where} {fate} in {number:,} of {num_rows:,} rows")
+                log(as_warning(f"{where} {fate} in {number:,} of {num_rows:,} rows"))
         return self._replace(row_bytes=OBJECT_BYTES + num_bytes // num_rows)
 
 

@@ -23,6 +23,7 @@ from diamond.runtime.data.sites.flow import Flow, make_flow
 from diamond.runtime.data.sites.partition import partition_dataset
 from diamond.runtime.data.source import OpenSite, Source
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.columns import read_strings
 from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.open import ScannedTable, scan_table
@@ -94,7 +95,7 @@ def agree(
     def open_site(site: int, log: LogFn) -> Dataset:
         table = tables[site]
         for error in table.unmatched.values():  # The site may spell a value otherwise.
-            table.options.log(f"warning: at site {site}, {error}")
+            table.options.log(as_warning(f"at site {site}, {error}"))
         return table.open(log, stats)
 
     return open_site

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import escape_text, format_table, shorten
 from diamond.runtime.data.dataset import LogFn, fold_name, format_value
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import meanings
 from diamond.runtime.tables.wildcards import select_columns
@@ -110,11 +111,11 @@ def compare_sites(
     log("\n  ".join(map(escape_text, lines)))
     for pattern in patterns:
         if not select_columns([pattern], columns):
-            log(f"warning: `may_differ` names `{pattern}`, which is not compared")
+            log(as_warning(f"`may_differ` names `{pattern}`, which is not compared"))
     differences = [each for each in differences if each.column not in accepted]
     doubts = [each for each in differences if not each.is_grave]
     for line in format_differences(doubts, label):
-        log(f"warning: {line}")
+        log(as_warning(line))
     return [each for each in differences if each.is_grave], doubts
 
 

@@ -27,6 +27,7 @@ from diamond.runtime.processes.peer_failure import as_peer_failure
 from diamond.runtime.processes.peers import ALONE, Peers, fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.background import run_in_background
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
@@ -174,7 +175,7 @@ class RunStore:
                 try:
                     self.wait()
                 except Failure as failure:
-                    self.warn(f"warning: {failure}")
+                    self.warn(as_warning(failure))
             raise
         finally:
             # The directory is about to be unlocked, and may then belong to a new run.

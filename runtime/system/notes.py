@@ -1,0 +1,43 @@
+"""Notes for the user, which are either information or warnings.
+
+A note is a line of text that is handed to a `NoteFn`, such as `print` or the method
+`note` of a `Progress`. A warning is a `WarningNote`, so that code which shows only
+warnings, such as a sweep, can tell one without reading its words.
+"""
+
+from collections.abc import Callable
+
+NoteFn = Callable[[str], None]
+_PREFIX = "warning: "
+
+
+class WarningNote(str):
+    """A note that the user should see even where other notes are dropped.
+
+    Any string that is made from it is a plain note again, so make the warning last.
+    """
+
+    @property
+    def message(self) -> str:
+        """Returns the text without the word that marks it for the user."""
+        return self.removeprefix(_PREFIX)
+
+
+def as_warning(message: object) -> WarningNote:
+    """Returns a message as a warning.
+
+    Example:
+        >>> as_warning("the file is empty")
+        'warning: the file is empty'
+    """
+    return WarningNote(f"{_PREFIX}{message}")
+
+
+def restore_note(text: str) -> str:
+    """Returns a note that was stored as text, with its level."""
+    return WarningNote(text) if text.startswith(_PREFIX) else text
+
+
+def pass_warnings(note: Callable[[WarningNote], None]) -> NoteFn:
+    """Returns a `NoteFn` that hands only warnings to `note`."""
+    return lambda text: note(text) if isinstance(text, WarningNote) else None
