@@ -60,7 +60,7 @@ def test_new_algorithms_train_beside_other_choices(tree: Path, part: str) -> Non
     run(tree, "-m", "tests.docs.train_with_new_algorithms", part)
 
 
-@pytest.mark.fast_cases("compiler/exchange/ta")
+@pytest.mark.fast_cases("compiler/exchange/re")
 @pytest.mark.parametrize(
     ("path", "term"),
     [
