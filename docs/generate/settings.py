@@ -162,10 +162,11 @@ def _described(field: Field) -> Cells:
 def _takes(field: Field) -> str:
     family = field.spec.family
     if family is None:
-        # The example in a diagnostic is of patterns, which suits few of these lists.
-        strings = "a list of strings"
         expected = describe_expected(field)
-        return strings if expected.startswith(strings) else expected
+        # The example in a diagnostic shows patterns or columns, which suit few lists.
+        if field.item_field and str in field.item_field.scalar_types:
+            return expected.partition(", such as")[0]
+        return expected
     link = format_link(describe_family(family), family)
     if field.item_field is not None:
         article = "an" if describe_family(family)[0] in "aeiou" else "a"

@@ -28,6 +28,14 @@ LIST_EXAMPLES = {
     "group": '`[group(paths = ["head/*"], rate = 10)]`',
     "compression": "`[int8, int4]`",
 }
+# The example of a list of scalars shows the first kind of value that it takes.
+_SCALAR_LIST_EXAMPLES = {
+    "name": '`[age, "blood pressure"]`',
+    "string": '`["*norm*", "head/*"]`',
+    "number": "`[1, 2.5]`",
+    "whole number": "`[32, 32]`",
+    "boolean": "`[true, false]`",
+}
 
 
 def check_value(
@@ -92,7 +100,8 @@ def describe_expected(field: Field) -> str:
     if spec.is_identifier:
         return "a name, without quotes"
     if bool in field.scalar_types:
-        return "`true` or `false`"
+        others = "".join(f"a {noun}, " for noun in _name_types(field)[:-1])
+        return f"{others}`true` or `false`"
     string_phrase = "a string in quotes"
     if spec.allows_bare_name:
         string_phrase = f"a name, or {string_phrase}"
@@ -119,11 +128,23 @@ def _describe_list(field: Field, item_field: Field) -> str:
         return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
     if spec.unit == "steps":
         return "a list of numbers of steps, such as `[8, 16]`"
-    if int in item_field.scalar_types:
-        return "a list of whole numbers, such as `[32, 32]`"
-    if float in item_field.scalar_types:
-        return "a list of numbers, such as `[1, 2.5]`"
-    return 'a list of strings, such as `["*norm*", "head/*"]`'
+    nouns = _name_types(item_field)
+    *others, last = (f"{noun}s" for noun in nouns)
+    items = f"{', '.join(others)} or {last}" if others else last
+    return f"a list of {items}, such as {_SCALAR_LIST_EXAMPLES[nouns[0]]}"
+
+
+def _name_types(field: Field) -> list[str]:
+    """Returns a noun for each kind of scalar that an argument takes, booleans last."""
+    types = field.scalar_types
+    is_taken = {
+        "name": field.spec.allows_bare_name,
+        "string": str in types,
+        "number": float in types,
+        "whole number": int in types and float not in types,
+        "boolean": bool in types,
+    }
+    return [noun for noun in is_taken if is_taken[noun]]
 
 
 def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:

@@ -9,6 +9,7 @@ import pytest
 from diamond.dsl.vocabulary import (
     AUTO,
     FAMILIES,
+    Among,
     Arrays,
     Axis,
     Call,
@@ -20,6 +21,7 @@ from diamond.dsl.vocabulary import (
     Int8,
     Link,
     Local,
+    Logistic,
     Mlp,
     Nesterov,
     Qsgd,
@@ -29,6 +31,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Sign,
     Synchronous,
+    Table,
     TopK,
     Train,
     list_phases,
@@ -38,6 +41,7 @@ from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.base.check_value import describe_expected
 from diamond.dsl.vocabulary.metrics import F1
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
+from diamond.dsl.vocabulary.site_data import SiteColumn
 
 
 @pytest.mark.parametrize(
@@ -168,6 +172,26 @@ def test_a_list_of_floats_is_not_described_as_strings() -> None:
     field, added = list_fields(make_term(mixture, PluginData))
     assert added.name == "partition"
     assert describe_expected(field).startswith("a list of numbers")
+
+
+@pytest.mark.parametrize(
+    ("term", "name", "expected"),
+    [
+        (
+            Logistic,
+            "baseline",
+            "a name, a string, a number, `true` or `false`",
+        ),
+        (Among, "values", "a list of names, strings, numbers or booleans, such as"),
+        (SiteColumn, "missing_values", "a list of names, strings or numbers, such as"),
+        (Table, "categories", "a list of names or strings, such as"),
+        (Table, "missing_values", "a list of strings, such as"),
+        (Logistic, "firth", "`true` or `false`"),
+    ],
+)
+def test_a_description_names_every_type_that_an_argument_takes(term, name, expected):
+    (field,) = (field for field in list_fields(term) if field.name == name)
+    assert describe_expected(field).startswith(expected)
 
 
 def test_a_scheme_rejects_a_scheduled_mesh() -> None:
