@@ -1,0 +1,97 @@
+"""One header of each kind and form, exactly as it is encoded, with its keys in order.
+
+A peer of another build reads these, and a site's audit log has their digests. A change
+that an older peer would misread needs a new `rpc.PROTOCOL_VERSION`.
+"""
+
+_INSTRUCTION = (
+    '"attempt": 1, "group": [0, 1], "rank": 1, "clock": 0, "step": 0, '
+    '"shard_ids": [1, 3], "newcomers": [], "restores": true, "receives_state": false, '
+    '"sends_state": false, "saves": false, "evaluates": false, "ends_run": false, '
+    '"sends_replica": false, "best_step": null, "left_out": [], "catches_up": false'
+)
+_SCHEME = '"kind": "scheme", "text": "...", "run": "5f", "format": 4, "restarts": 0'
+
+FROM_SITE = (
+    '{"kind": "hello", "version": "0.3.0"}',
+    '{"kind": "fetch", "name": "graph.json", "start": 0, "token": ""}',
+    '{"kind": "scan", "value": [["a"], []], "mark": ""}',
+    '{"kind": "roster", "value": ["02", "ab", "0", "30"], "mark": ""}',
+    '{"kind": "seals", "value": "00", "mark": ""}',
+    '{"kind": "moments", "value": "00", "mark": ""}',
+    '{"kind": "summary", "value": {"classes": 2}, "mark": "9c"}',
+    '{"kind": "keys", "offer": ["02", "ab", "1", "30"]}',
+    '{"kind": "sit", "saved": [[4, "a"]], "digest": "d", "start": [1.5, -0.5], '
+    '"held": []}',
+    '{"kind": "piece"}',
+    '{"kind": "done", "loss": 0.5}',
+    '{"kind": "done", "loss": null}',
+    '{"kind": "done", "converged": false, "loss": 0.5}',
+    '{"kind": "give"}',
+    '{"kind": "saved", "step": 2}',
+    '{"kind": "sums", "step": 2, "count": 12, "sums": {"loss": 7.5}}',
+    '{"kind": "non_finite", "step": 7, "is_state": false}',
+    '{"kind": "leave"}',
+    '{"kind": "end"}',
+    '{"kind": "has model", "inputs": 400}',
+    '{"kind": "send model"}',
+    '{"kind": "model"}',
+    '{"kind": "decline"}',
+    '{"kind": "fail", "cause": "data"}',
+)
+FROM_MASKED_SITE = (
+    '{"kind": "done"}',
+    '{"kind": "done", "converged": true}',
+    '{"kind": "sums", "step": 2, "count": 12}',
+)
+TO_SITE = (
+    f'{{{_SCHEME}, "plugins": {{}}}}',
+    f'{{{_SCHEME}, "tokenizer": "e3", "model": {{"a": [1, "b"]}}, "plugins": {{}}}}',
+    '{"kind": "file", "token": "77"}',
+    '{"kind": "gathered", "values": [1, 2], "has_changed": false, "warnings": []}',
+    f'{{"kind": "train", {_INSTRUCTION}, "history": "a"}}',
+    f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "keys": [["02"], ["03"]]}}',
+    f'{{"kind": "regroup", {_INSTRUCTION}, "history": "a"}}',
+    '{"kind": "piece"}',
+    '{"kind": "results"}',
+    '{"kind": "state"}',
+    '{"kind": "rollback"}',
+    '{"kind": "lap", "from": [7, "a"], "to": 10, "history": "a", "reports": true}',
+    '{"kind": "means", "step": 8, "group": [0, 1]}',
+    '{"steps": 2, "loss": 0.5, "metrics": {"loss": 0.5}, "steps_per_second": 9.5, '
+    '"best_step": null, "evaluations": [[2, {"loss": 0.5}]], "kind": "finish", '
+    '"history": "a"}',
+    '{"kind": "send model"}',
+    '{"kind": "model"}',
+    '{"kind": "decline"}',
+    '{"kind": "bye"}',
+)
+SERVED_HEADERS = (*FROM_SITE, *FROM_MASKED_SITE, *TO_SITE)
+
+FROM_MEMBER = (
+    '{"kind": "running", "host": "node1", "pid": 7}',
+    '{"kind": "sit"}',
+    '{"kind": "meet", "attempt": 1, "last": true, "ops": [["all-reduce", false, []]]}',
+    '{"kind": "done", "losses": [0.5, 0.25]}',
+    '{"kind": "done", "losses": [0.5], "converged": true}',
+    '{"kind": "give"}',
+    '{"kind": "pull"}',
+    '{"kind": "push", "loss": 0.5}',
+    '{"kind": "saved", "step": 2}',
+    '{"kind": "measured", "step": 2, "metrics": {}}',
+    '{"kind": "measured", "step": 2, "metrics": {"loss": 0.5}, "sites": [{}]}',
+    '{"kind": "non_finite", "step": 7, "reason": "...", "is_state": false}',
+    '{"kind": "end"}',
+    '{"kind": "fail", "reason": "...", "code": 1}',
+)
+TO_ROUND_MEMBER = (
+    f'{{"kind": "train", {_INSTRUCTION}}}',
+    f'{{"kind": "regroup", {_INSTRUCTION}}}',
+    '{"kind": "results"}',
+    '{"kind": "state"}',
+    '{"kind": "rollback"}',
+)
+TO_SERVER_MEMBER = (
+    '{"kind": "train", "shard_id": 5, "step": 2}',
+    '{"kind": "evaluate", "step": 2, "ends": false}',
+)
