@@ -1,16 +1,20 @@
-"""Puts a run together from the core and from those applications that its scheme needs.
+"""Puts a run together from the core and from those applications that it needs.
 
-The core is the data, the tasks and the training loop. The applications are tables,
-learning by sums, policies and privacy, the hub's models, and buckets. The core never
-imports them, so this is the only folder below the commands that does, and only inside
-the function that needs one. Training on the digits therefore loads none of them.
+A *scheme* is the user's declaration of a run. The core is the data, the tasks and the
+training loop. The applications are tables, learning by sums, policies and privacy,
+models from the Hugging Face hub, and cloud buckets. The core never imports them, so
+this is the only folder below the commands that does, and only inside the function that
+needs one. Training on the digits therefore loads none of them.
 
-Start with `session.py`, whose `open_session` prepares a scheme in this order:
+Start with `session.py`, whose `open_session` turns a scheme into a *session*, which
+holds the opened data and the model. A run is prepared in this order:
 
-1. `homes.py` has found where the run and its data live: on a disk, or in a bucket.
+1. `homes.py` finds where the run and its data live: on a disk, or in a bucket. The
+   commands call it before they open a session.
 2. `data.py` opens the data, with the `Source` that `sources.py` has for its kind, and
    `loading.py` makes it ready for a run on several processes.
-3. `models.py` builds the task, from a Flax module, a PyTorch module or a folder.
+3. `models.py` builds the *task*, which is the model with its loss and optimizer, from a
+   Flax module, a PyTorch module or an imported folder.
 4. `methods.py` chooses how a step learns: by gradients, private gradients or sums.
 
 `run.py` then trains the session, after the checks of `preflight.py`, and

@@ -82,7 +82,7 @@ def open_scheme_data(
         gather_results: Runs a function in every process and returns all results.
         policies: Limits on the local sites' data, besides those of the scheme's own
             policy. They are checked before anything is handed to `gather_results`.
-        rules: Those of the format in which the run began.
+        rules: The rules of the release under which the run began.
         descriptions: The sites' own descriptions of their tables, if they have any.
 
     Raises:
@@ -112,7 +112,11 @@ def open_scheme_data(
 
 
 def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
-    """Gives the readers a loss and a batch, where the model has no use for them."""
+    """Returns the scheme with a loss and a batch size that the readers can go by.
+
+    A model that learns by sums has neither. The readers still need a loss to tell
+    whether the targets are classes, and a batch size to build a dataset.
+    """
     config, train, regime = scheme.data, scheme.train, find_regime(scheme.model)
     if not isinstance(config, Table | Arrays | Digits):
         return scheme
@@ -121,7 +125,9 @@ def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
             CrossEntropy() if has_classes(scheme.model, config) else MeanSquaredError()
         )
         train = replace(train, loss=loss)
-    if regime.step_reads_all_rows:  # One row for each site fits wherever a pass does.
+    # A batch of one row for each site is the smallest, so it fits any data that has
+    # rows.
+    if regime.step_reads_all_rows:
         config = replace(config, batch=count_sites(scheme))
     return replace(scheme, data=config, train=train)
 
@@ -172,12 +178,16 @@ def _is_absent(root: Path, pattern: str) -> bool:
     try:
         return not any(root.glob(pattern))
     except (ValueError, OSError, NotImplementedError):
-        return False  # opening the files reports the invalid pattern
+        return False  # Opening the files will report the invalid pattern.
 
 
 @dataclasses.dataclass(frozen=True)
 class _Opener:
-    """Takes a scheme's data through the phases of its `Source`, under any policies."""
+    """Opens a scheme's data with the functions of its `Source`.
+
+    If the local sites have policies, `limits` is checked as the files are read, before
+    anything about them is told to other sites.
+    """
 
     scheme: Scheme
     options: ReadOptions
@@ -185,7 +195,7 @@ class _Opener:
     descriptions: Descriptions | None
 
     def open_whole(self, local_sites: Sequence[int]) -> Dataset:
-        """Opens data of which every process reads all, and deals it to any sites."""
+        """Opens data that every process reads whole, and deals it to any sites."""
         config: Any = self.scheme.data
         whole, num_sites = self._read(config), count_sites(self.scheme)
         data = find_source(config).open(whole, self.options, num_sites)
@@ -204,7 +214,11 @@ class _Opener:
     def open_sites(
         self, sites: Sequence[int], gather: GatherResults, absent: tuple[int, ...] = ()
     ) -> Dataset:
-        """Opens the files of `sites`, so that all sites encode their examples alike."""
+        """Opens the files of `sites`, so that all sites encode their examples alike.
+
+        `absent` lists the sites whose files `diamondc explain` lacks on this machine.
+        The first of `sites` stands in for them.
+        """
         scheme, limits, first = self.scheme, self.limits, sites[0]
         config: Any = scheme.data
         source, read = find_source(config), dict[int, Any]()
@@ -222,7 +236,9 @@ class _Opener:
         by_process = (gather if has_scans(scheme) else gather_locally)(scan_sites)
         scans = coalesce(own, by_process, find_scan_format(config).check)
         is_whole = all(scans)
-        if len(by_process) == 1:  # `explain` estimates the sites without files here.
+        # With a single process, a site can lack a scan only under `explain`, which then
+        # uses that of the first site.
+        if len(by_process) == 1:
             scans = [scan or scans[first] for scan in scans]
         open_site, opened = source.agree(scheme, read, scans, is_whole), {}
         for site in sites:
@@ -244,6 +260,7 @@ class _Opener:
         return restore_tree(read[first], data)
 
     def _read(self, config: Data) -> Any:
+        """Reads the files that `config` names, within the limits of any policy."""
         source = find_source(config)
         if self.limits is None:
             return source.read(config, self.options)
@@ -266,6 +283,7 @@ class _Opener:
 
     @contextlib.contextmanager
     def _name_site_in_errors(self, site: int) -> Iterator[None]:
+        """Adds the site's index, and its own column names, to a `DataError`."""
         try:
             yield
         except DataError as error:

@@ -1,4 +1,8 @@
-"""The text of `diamondc explain`: a session's plan and data, and what leaves a site."""
+"""Writes the report of `diamondc explain` for a session.
+
+The report describes the run without training it: the plan of a step, its memory and
+times, how the data is read, and what leaves each *site*, or holder of data.
+"""
 
 from diamond.compiler.cost.machine import Machine, find_transport
 from diamond.compiler.cost.memory import count_peak_bytes
@@ -52,18 +56,23 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
 
 
 def _has_sites(session: Session) -> bool:
+    """Returns whether the data is divided among exactly the sites of the scheme."""
     data, count = session.data, count_sites(session.scheme)
     return isinstance(data, SiteDataset) and len(data.counts) == count
 
 
 def list_disclosures(session: Session) -> list[str]:
-    """Lists what leaves a site besides its exchanges, if it has data of its own."""
+    """Lists what leaves a site besides the messages of the training algorithm.
+
+    The list is empty unless there are several sites with their own data or a policy.
+    """
     scheme = session.scheme
     if count_sites(scheme) == 1 or not (_has_sites(session) or scheme.policy):
         return []
     from diamond.runtime.policy.disclosure import describe_metrics, describe_statistics
 
-    if is_masked(scheme):  # Such sites are served, and share no run directory.
+    # Sites with masked sums connect to a coordinator, and share no run directory.
+    if is_masked(scheme):
         statistics = describe_statistics(scheme, session.data, has_digests=False)
         return [*statistics, "any losses, and the sums of its metrics (masked)"]
     return [

@@ -1,4 +1,9 @@
-"""Turns the places that a user names, which may be in buckets, into local paths."""
+"""Turns the places that a user names, which may be in buckets, into local paths.
+
+The *home* of a run is where its directory is kept: on a disk, or in a bucket of S3 or
+Google Cloud Storage. The rest of Diamond reads and writes ordinary files, so a URL is
+replaced by the path of a local copy (`runtime/buckets/`).
+"""
 
 import os
 from collections.abc import Callable
@@ -16,10 +21,11 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
     """Returns a run directory, or its local copy, without contacting any bucket.
 
     Raises:
-        UrlError: If it is a URL of another kind.
+        UrlError: If `name` is a URL that names no supported bucket.
     """
     location = parse_url(name)
-    # A worker is given the path of the copy that its supervisor has made.
+    # A local path may still be the copy of a bucket, since a launcher passes that path
+    # to the processes that it starts.
     if location is None and not is_copy(to_local_path(name)):
         return to_local_path(name)
     from diamond.runtime.buckets.homes import BucketCopy, find_copy
@@ -29,7 +35,7 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
 
 
 def open_to_read(name: str | os.PathLike[str]) -> Path:
-    """Like `to_run_path`, with the run's current logs and list of checkpoints there."""
+    """Returns the local path of a run, after fetching its logs and checkpoint list."""
     path = to_run_path(name)
     find_home(path).refresh()
     return path
@@ -43,7 +49,9 @@ def open_root(
     Raises:
         SetupError: If the bucket cannot be read, or the files exceed the cache.
     """
-    path = to_run_path(name)  # The files may include a run that `pretrained` names.
+    # The call also prepares for copies of buckets, since the files may include a run
+    # that `pretrained` names.
+    path = to_run_path(name)
     if (location := parse_url(name)) is None:
         return path
     from diamond.runtime.buckets.data_cache import download_root
@@ -52,7 +60,11 @@ def open_root(
 
 
 def read_configs_from(root: str) -> AbstractContextManager[None]:
-    """Has the checker take the sizes of a `pretrained` model from below `root`."""
+    """Returns a context in which a `pretrained` model's config is found in `root`.
+
+    The checker of a scheme reads the model's sizes from that file. If `root` is a
+    bucket, only the config is downloaded.
+    """
 
     def locate(folder: str) -> Path:
         if (location := parse_url(root)) is None:

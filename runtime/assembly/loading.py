@@ -1,4 +1,10 @@
-"""Makes a session's data ready for a run, by the rules of the run's first format."""
+"""Opens a session's data on all processes, and records how it was read.
+
+`load_data` is the entry point. A run that an earlier release began must keep reading
+its data as that release did (`data/old_formats.py`), and `read_rules` finds out whether
+that is so. What inference needs to know of the data, such as the tokenizer or the
+columns' means, is collected here for the run's `inputs.json`.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -44,7 +50,11 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
 
 
 def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
-    """Returns the scheme with the model and the `inputs` that its checkpoints have."""
+    """Returns the scheme as the release that began the run understood it.
+
+    Earlier releases built some pretrained models differently, and gave `inputs = []`
+    another meaning. The run's checkpoints fit only that understanding.
+    """
     if options.rules.misreads_configs and scheme.train.pretrained:
         from diamond.runtime.hub.pretrained.start import keep_format_1_model
 
@@ -89,7 +99,11 @@ def load_data(
     user_parts: UserParts = NO_USER_PARTS,
     descriptions: Descriptions | None = None,
 ) -> tuple[Dataset, Template]:
-    """Opens the scheme's data unless `data` overrides it, on all processes together."""
+    """Opens the scheme's data unless `data` overrides it, on all processes together.
+
+    The result is the dataset with flat batches, and the template that restores the
+    structure of the user's own batches.
+    """
     if scheme.data is None and data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
     root, note, rules = options.root, options.log, options.rules
@@ -104,9 +118,10 @@ def load_data(
                 "their files' names and digests: use `serve` and `join`"
             )
     is_opened_here = data is None
-    # This may fail on a single host, e.g. on a missing file.
+    # Opening may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():
-        # Before the data, whose tokenizer may be in that folder.
+        # A missing pretrained model is reported first, since the data's tokenizer may
+        # be in its folder.
         if advice := advise_download(scheme.train.pretrained or "", root):
             raise DataError(f"`{scheme.train.pretrained}` does not exist: {advice}")
         if data is None:
@@ -133,14 +148,20 @@ def load_data(
                 f"the data has `sites={len(flat.counts)}`, but the scheme has "
                 f"{count_sites(scheme)}: match the outermost axis with `replicas`"
             )
-        # The checker has not seen this partition, which `coded` would break.
+        # The partition came from Python, so the checker has not seen it. The scheme is
+        # checked again with a stand-in, since strategies such as `coded` do not allow a
+        # partition.
         term: Any = make_term(lambda: data, PluginData)
         verify_scheme(replace(scheme, data=term(partition=Even())))
     return flat, template
 
 
 def _omit_replaced_parts(scheme: Scheme, parts: UserParts) -> Scheme:
-    """Keeps tokens from being packed or shifted for a model or loss that is unused."""
+    """Removes from the scheme what would shape the data for a replaced model.
+
+    Chats are packed, and labels shifted, for the built-in model and loss. A model or a
+    loss that the user passes from Python may not expect that.
+    """
     match scheme.data, scheme.model:
         case Chats() as chats, _ if parts.model is not None:
             return replace(scheme, data=replace(chats, pack=False))

@@ -1,4 +1,9 @@
-"""Chooses how a scheme's steps learn, and what they read. See `Method`."""
+"""Chooses a run's `Method`, which says how its steps learn and what they read.
+
+There are three methods: gradient descent, gradient descent with differential privacy,
+and learning by sums, in which a step is a pass over all rows. The last two are imported
+only for a run that uses them.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -63,10 +68,11 @@ def open_batches(
     *,
     is_served: bool = False,
 ) -> Dataset:
-    """Returns what the steps of a run read: its data, or secret samples of it.
+    """Returns the dataset from which the steps of a run take their batches.
 
-    A run without `privacy` is checked too, since a policy or the directory of a private
-    run may forbid its steps. `privacy/budget.py` explains the arguments and errors.
+    That is the session's data, or under `privacy` secret random samples of it. A run
+    without `privacy` is checked too, since a policy or the directory of a private run
+    may forbid its steps. `privacy/budget.py` explains the arguments and errors.
     """
     if not (policies or _concerns_privacy(session.scheme, run)):
         return session.data
@@ -80,10 +86,12 @@ def open_batches(
 
 
 def record_promise(scheme: Scheme, run: RunDirectory) -> None:
-    """Records the promise of a coordinator, which draws no samples itself.
+    """Records the scheme's privacy guarantee in the run directory of a coordinator.
+
+    A site records it when it draws samples, but a coordinator has no data to draw from.
 
     Raises:
-        SetupError: If the directory has a private run that has drawn some.
+        SetupError: If the directory belongs to a private run that has drawn samples.
     """
     if _concerns_privacy(scheme, run):
         from diamond.runtime.privacy.promise import write_promise
@@ -92,4 +100,5 @@ def record_promise(scheme: Scheme, run: RunDirectory) -> None:
 
 
 def _concerns_privacy(scheme: Scheme, run: RunDirectory) -> bool:
+    """Returns whether the scheme is private, or the directory has a private run."""
     return scheme.train.privacy is not None or (run.path / PRIVACY_FILE).exists()

@@ -1,8 +1,9 @@
-"""Builds the task of a scheme, whichever framework its model comes from.
+"""Builds a scheme's *task*: its model, loss and optimizer as pure functions.
 
-The core builds tasks from Flax modules. A PyTorch module or an imported folder first
-becomes such a module, and pretrained weights are loaded into the finished task. Both
-are the hub's work, which is loaded only for a scheme that needs it.
+The core builds tasks from Flax modules. A PyTorch module, or a folder that `diamondc
+import` has written, first becomes such a module, and pretrained weights are loaded into
+the finished task. `runtime/hub/` does both, and is imported only for a scheme that
+needs it.
 """
 
 import sys
@@ -35,9 +36,11 @@ class BuiltTask(NamedTuple):
 
     Attributes:
         task: The model, loss and optimizer as pure functions.
-        parts: Those of the three that are not built in, as JAX runs them.
-        files: The files that the run keeps of a model that is a graph.
-        weights: A digest of initial weights that may differ between processes.
+        parts: The model, loss and optimizer that the user supplied, converted to JAX.
+        files: The files that the run must keep to rebuild an imported or converted
+            model.
+        weights: A digest of the initial weights, which the processes compare because
+            each may have built its own.
     """
 
     task: Task
@@ -83,7 +86,7 @@ def build_task(
     """
     parts = parts.with_plugins(scheme)
     model: Any = parts.model
-    # Nobody can have made a part with PyTorch without importing it.
+    # A part can come from PyTorch only if the user's program has imported it.
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
         return BuiltTask(parts.make_task(scheme, *examples), parts)

@@ -1,4 +1,8 @@
-"""Finds problems with a run's data and metrics before the first step is taken."""
+"""Finds problems with a run's data and metrics before the first step is taken.
+
+A misspelled metric or an unusable held-out set would otherwise show only at the first
+evaluation, perhaps hours into the run.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -28,20 +32,25 @@ from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-# A function that pads each batch to its longest example shows it within this many.
+# This many batches of a Python function are read, which reveals one that pads each
+# batch to its own longest example.
 NUM_TRIED_BATCHES = 3
 MAX_IGNORED_BATCHES = 100
-# Reported by Diamond itself, so that no user doubts which direction is better.
+# Diamond reports these metrics itself, so it knows which direction is better.
 _KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
 
 
 def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
-    """Makes the checks that every run begins with. They trace, and send nothing.
+    """Makes the checks that every run begins with.
+
+    They only trace the model, and send nothing to other processes or sites.
 
     Args:
-        session: What is to be trained. A coordinator's has made-up examples.
+        session: What is to be trained. The session of a coordinator, which has no data,
+            has made-up examples.
         note: Receives the warnings.
-        num_shards: Into how many parts a batch is cut for members that evaluate alone.
+        num_shards: The number of parts into which a batch is cut, if each replica
+            evaluates its part alone.
 
     Raises:
         InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
@@ -73,7 +82,9 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
 
 
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
-    """Compares the tables of sites. A run that has a checkpoint only gets warnings.
+    """Compares the sites' tables, to find columns in other codes or units.
+
+    A run that already has a checkpoint is only warned, so that it can still be resumed.
 
     Raises:
         DataError: If a column seems to mean other things at different sites.
@@ -115,13 +126,14 @@ def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -
 
 def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     """Evaluates the initial model, which runs the user's metrics on real outputs."""
-    # A population may have no best member yet: a metric can be NaN before training.
+    # A population of models may have no best member yet, since a metric can be NaN
+    # before training.
     with contextlib.suppress(NonFiniteError):
         engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
 
 
 def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
-    """Yields a warning for each setting of `train` that `data` defeats."""
+    """Yields a warning for each setting of `train` that has no effect on this data."""
     criteria = [name for name in ("keep", "stop") if getattr(train, name) is not None]
     if criteria and not count_held_out(data):
         for name in criteria:
@@ -142,7 +154,10 @@ def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
 
 
 def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
-    """Warns if the model or the loss computes in a type that wraps around."""
+    """Yields a warning if the model or the loss computes in uint8 or uint16.
+
+    Such arithmetic wraps around silently, as when a mean is subtracted from pixels.
+    """
     shapes = data.example_shapes()
     names = [
         n for n, x in shapes.items() if x.dtype.kind == "u" and x.dtype.itemsize < 4
@@ -168,7 +183,10 @@ def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
 
 
 def describe_directions(train: Train) -> Iterator[str]:
-    """Says which direction is taken as better, where a user's name has to tell."""
+    """Yields a note for each metric of the user's that is taken as higher-is-better.
+
+    Without a `better` setting, the direction is guessed from the metric's name.
+    """
     for rule in (train.keep, train.stop):
         if rule is None or rule.better or rule.metric.endswith(_KNOWN_METRICS):
             continue

@@ -69,7 +69,8 @@ def run_session(
             own, keyed by the file that records their usage. See `DailyLimit`.
         profile: Whether to write JAX's trace of a few steps to the run directory.
         pauses: See `TrainingSchedule`.
-        ledger_dir: Has the ledger of the scheme's policy, if several runs share it.
+        ledger_dir: The directory of the file that records the usage of the scheme's
+            policy, if several runs share it. The default is `out`.
 
     Returns:
         The result of training, with `student` set if an ensemble was distilled.
@@ -88,8 +89,8 @@ def run_session(
     if may_resize:
         check_partition(scheme)
     if peers.num_processes > 1:
-        # Building the program is collective, and only some sites may have a policy that
-        # makes them certify it below.
+        # All processes must build the program together. It is built here, because only
+        # those with a policy would otherwise build it in the check below.
         _ = session.program
     policies, limits, min_loss_steps = policies or {}, list[Any](), 1
     with fail_together(peers):
@@ -99,12 +100,16 @@ def run_session(
             policies, limits, min_loss_steps = limit_run(
                 session, ledger_dir or out, policies
             )
-        # Bytes are counted from the plan, so the program has to match it. Nor may the
-        # choice of a period lead to a program that has not been checked.
+        # A policy counts bytes from the plan, so the compiled program is checked
+        # against the plan. A run that adapts how often its replicas synchronize is
+        # checked too, so that no period that it may choose leads to an unchecked
+        # program.
         if session.engine == "mesh" and (policies or find_adaptive_period(scheme)):
             with progress.show_activity("compiling"):
                 session.certify()
-    # Random weights only score chance, and a policy has not counted this evaluation.
+    # The model is evaluated before the first step only if it is pretrained, since
+    # random weights score at chance. A policy rules that out, as it has not counted
+    # this evaluation.
     shows_start = session.task.load_weights is not None and pauses is None
     if shows_start:
         wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
@@ -118,7 +123,9 @@ def run_session(
         counts_epochs=session.counts_epochs,
         profiles=profile,
         shows_start=shows_start,
-        pauses=None if policies else pauses,  # It would send the model out of turn.
+        # A policy rules out pauses, each of which would send the model at a step that
+        # it has not counted.
+        pauses=None if policies else pauses,
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps, stop = scheme.train.steps, scheme.train.stop
@@ -169,7 +176,8 @@ def _train_student(
     """Trains a student on the ensemble that `engine` saved at `step`."""
     scheme, peers = session.scheme, session.peers
     progress.note(f"distilling the ensemble of step {step:,} into one model")
-    # The training loop does not return its state, so read it back from the checkpoint.
+    # The training loop does not return its state, so the state is read back from the
+    # checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
     state = store.checkpoints.restore(step, abstract)
     with failures.wrap_value_errors():

@@ -1,4 +1,9 @@
-"""Turns a checked scheme into a `Session`: opens its data and builds its task."""
+"""Turns a checked scheme into a `Session`: opens its data and builds its task.
+
+A scheme is the user's declaration of a run, and a task is its model, loss and optimizer
+as pure functions. `open_session` opens the data first, since the data decides the
+model's size. It then sets up the devices, and builds the task last.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -85,7 +90,8 @@ def open_session(
         run_dir: The run that may be resumed, whose format decides how data is read.
         policies: Limits on the local sites' data, besides the scheme's own.
         descriptions: The sites' own descriptions of their tables, if they have any.
-        rules: Those of an old format, in place of what `run_dir` tells.
+        rules: The rules by which an earlier release read data. If given, they replace
+            those that `run_dir` implies.
 
     Raises:
         SetupError: If devices are missing, or the processes cannot divide the mesh or
@@ -125,14 +131,15 @@ def open_session(
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
-        # Compare before setting up devices, where a mismatch would fail obscurely.
+        # The settings are compared before the devices are set up, where a mismatch
+        # would fail obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
         scheme = replace(scheme, hardware=share_links(peers, scheme.hardware))
         if not regime.is_on_host:
             placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 
-    # Initialize the backend before building the model creates any array.
+    # The backend must be initialized before building the model creates any array.
     prepare_devices = functools.partial(
         devices.prepare_devices,
         count_mesh_devices(scheme) if engine == "mesh" else 1,
@@ -146,8 +153,9 @@ def open_session(
     except SetupError:
         if overlap or not has_twins:
             raise
-        # The user's XLA_FLAGS may allow too few devices for twins. Overlap was only a
-        # default, so do without it.
+        # Overlap needs a *twin* of each device, on which collectives run beside the
+        # steps. The user's XLA_FLAGS may allow too few devices for that. Overlap was
+        # only a default, so the run does without it.
         has_twins = False
         prepare_devices()
 
@@ -185,7 +193,10 @@ def _open_gradients(
     peers: Peers,
     options: ReadOptions,
 ) -> Session:
-    """Returns the session of a model that learns by gradients, with any student."""
+    """Returns the session of a model that learns by gradients.
+
+    If the scheme distills an ensemble, the session also holds that of the student.
+    """
     student = None
     if scheme.distill is not None:
         _check_distillation(parts.with_plugins(scheme))

@@ -1,8 +1,9 @@
-"""Finds the `Source` of each kind of data, and opens data that is not spread at all.
+"""Finds the `Source` of each kind of data, which has the functions that open it.
 
-To add a kind of data, write its reader and give it a row in `data/open.py`, or here if
-it belongs to an application. Sites then need nothing more, unless they have to agree on
-more than their tokenizer and their classes, as they do for tables.
+Tables have their own `Source`, and all other kinds share `EXAMPLES`. To add a kind of
+data, write its reader and give it a row in `data/open.py`, or a branch here if it
+belongs to an application. It then works at federated sites too, unless they have to
+agree on more than their tokenizer and their classes, as they do for tables.
 """
 
 from typing import Any
@@ -44,7 +45,10 @@ def find_source(config: Data) -> Source:
 
 
 def find_scan_format(config: Data | None) -> ScanFormat:
-    """Returns how the scans of such data are checked, which needs no extra."""
+    """Returns the functions that check and compare the scans of such data.
+
+    Unlike `find_source`, this works without optional libraries such as pyarrow.
+    """
     if not isinstance(config, Table):
         return encodings.ENCODINGS
     from diamond.runtime.tables.scans import TABLE_SCANS
@@ -53,7 +57,7 @@ def find_scan_format(config: Data | None) -> ScanFormat:
 
 
 def _read(config: Any, options: ReadOptions) -> Dataset:
-    """Reads any data but a table. Examples that go to sites are numbered."""
+    """Reads any data but a table. Under a partition, the result has numbered rows."""
     if isinstance(config, Chats):
         with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
             from diamond.runtime.hub.chats.dataset import open_chats
@@ -71,6 +75,7 @@ def _read(config: Any, options: ReadOptions) -> Dataset:
 
 
 def _deal(data: Dataset, options: ReadOptions, num_sites: int) -> Dataset:
+    """Deals the examples to the sites, if the options have a partition."""
     if options.partition is None:
         return data
     sites = partition_dataset(to_rows(data), options.partition, num_sites)
@@ -79,7 +84,7 @@ def _deal(data: Dataset, options: ReadOptions, num_sites: int) -> Dataset:
 
 EXAMPLES = Source(_read, _deal, encodings.scan_encoding, encodings.agree)
 
-# Fails at import if the language gains a kind of data that nothing reads.
+# This check fails at import if the language gains a kind of data that nothing reads.
 check_implementations(
     "data",
     (*READERS, Table, Chats, *PluginData.__subclasses__()),

@@ -1,4 +1,21 @@
-"""Training datasets, whose batches are pure functions of the seed and the step."""
+"""Provides training data, whose batches are pure functions of the seed and the step.
+
+Start with `dataset.py`, which defines the `Dataset` that every kind of data becomes.
+Data gets from its files to a training step in this order:
+
+1. `open.py` chooses the reader in `readers/` for the data that the user's scheme names.
+   Every reader takes the `ReadOptions` of `options.py`, and finds its files through
+   `paths.py`. Data from a Python program comes through `python/` instead.
+2. Most readers return the dataset of `array_dataset.py`. It shuffles with
+   `sampling.py`, and reads large files through `blocks.py`.
+3. `sites/` spreads the examples over *sites*, the separate holders of data in a
+   federated run. `source.py` says what a kind of data must provide for that.
+4. `prefetch.py` reads the next batches while the devices compute.
+
+`old_formats.py` has the rules by which runs from earlier releases keep reading their
+data. `explain.py` describes data for `diamondc explain`, and `row_tally.py` counts
+distinct rows for a site's policy. Tables have their own folder, `runtime/tables/`.
+"""
 
 from diamond.runtime.data.array_dataset import LocalDataset as LocalDataset
 from diamond.runtime.data.dataset import Batch as Batch

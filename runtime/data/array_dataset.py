@@ -1,4 +1,4 @@
-"""A dataset backed by arrays, and a per-process view of any dataset.
+"""Defines a dataset backed by arrays, and a per-process view of any dataset.
 
 Most readers (digits, NumPy files, images, small tables) produce an `ArrayDataset`. In a
 multi-process run, the dataset is wrapped in a `LocalDataset` so that each process reads
@@ -48,7 +48,8 @@ class ArrayDataset(OldDatasetNames):
         fingerprint: Digests that identify the data in checkpoints.
         dtypes: Types to cast arrays to as they are read. The default is int32 or
             float32.
-        separator: For windows of text, as in `TextDataset`.
+        separator: For windows of text, the token that ends a document. See
+            `TextDataset`.
 
     Raises:
         DataError: If `batch_size` exceeds the size of the training set.
@@ -63,8 +64,8 @@ class ArrayDataset(OldDatasetNames):
     fingerprint: Fingerprint
     dtypes: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     separator: int | None = dataclasses.field(default=None, kw_only=True)
-    # One cache per dataset, so that datasets do not evict each other's permutations.
-    # Two entries suffice, because a batch spans at most two epochs.
+    # Each dataset has its own cache, so that datasets do not evict each other's
+    # permutations. Two entries suffice, because a batch spans at most two epochs.
     _permute: PermutationFn = dataclasses.field(
         init=False, default_factory=lambda: functools.lru_cache(2)(make_permutation)
     )
@@ -83,7 +84,10 @@ class ArrayDataset(OldDatasetNames):
         return self._read(self.find_rows(step, rows))
 
     def read_to_train(self, rows: Integers, draw: Callable[..., Any]) -> Batch:
-        """Reads rows, with any augmentation from the random bits of `draw(*shape)`."""
+        """Reads the given rows for a training step.
+
+        A subclass that augments its examples takes its random bits from `draw(*shape)`.
+        """
         return self._read(rows)
 
     def find_rows(self, step: int, rows: slice = ALL_ROWS) -> Integers:
@@ -95,7 +99,8 @@ class ArrayDataset(OldDatasetNames):
             self.batch_size,
             self._permute,
         )
-        # Slice the indices rather than the batch, so that other rows are never read.
+        # The indices are sliced rather than the batch, so that other rows are never
+        # read.
         return self.train_rows[indices[rows]]
 
     def held_out(self) -> Batch:
@@ -107,7 +112,10 @@ class ArrayDataset(OldDatasetNames):
         return make_batch_shapes(self._read(self.train_rows[:1]), self.batch_size)
 
     def unpack(self, count: int) -> "ArrayDataset":
-        """Returns the data with one example a row, as a policy counts them."""
+        """Returns the data with one example in each row, as a policy counts them.
+
+        Only a subclass that packs several examples into a row has anything to do.
+        """
         return self
 
     def _read(self, rows: Integers) -> Batch:
@@ -185,10 +193,11 @@ class LocalDataset:
 
 
 class RationedBatches(abc.ABC):
-    """A dataset that counts each batch against a budget, as a private run's does.
+    """A dataset whose batches use up a budget, as under differential privacy.
 
-    Reading a step's batch again costs again. A loop therefore returns the batches that
-    it has read in vain, and takes care that a stop makes it repeat few steps.
+    Reading a step's batch a second time is charged again. A training loop therefore
+    gives back the batches that it has read ahead and not used, and takes care that few
+    steps are repeated after a stop.
     """
 
     @abc.abstractmethod

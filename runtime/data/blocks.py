@@ -1,4 +1,4 @@
-"""Block-wise reading of large files, with detection of changes during a run.
+"""Reads large files block by block, and detects if they change during a run.
 
 Large data files are deliberately not memory-mapped. Truncating a mapped file kills the
 process with SIGBUS, and modifying it silently changes the training data. Instead,
@@ -23,9 +23,9 @@ from diamond.runtime.failures import DataError, as_data_error
 # Shuffling costs about one block read per example, so blocks should be small. Changing
 # the size would invalidate the checksums of saved runs.
 BLOCK_BYTES = 64 * 2**10
-# Bytes of host memory for cached blocks, per file.
+# The cached blocks of each file may take this much host memory.
 CACHE_BYTES = 512 * 2**20
-# Number of blocks read at startup to check that all processes have the same file.
+# This many blocks are read at startup, to check that all processes have the same file.
 NUM_PROBES = 8
 
 Array = NDArray[np.generic]
@@ -64,7 +64,7 @@ class BlockChecksums:
         checksum = 0
         for buffer in buffers:
             checksum = zlib.crc32(buffer, checksum)
-        checksum = max(checksum, 1)  # 0 is reserved for unread blocks
+        checksum = max(checksum, 1)  # The value 0 is reserved for unread blocks.
         if self.checksums[block_index] not in (0, checksum):
             raise self._make_change_error(block_index)
         self.checksums[block_index] = checksum

@@ -22,23 +22,27 @@ from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError
 
 T = TypeVar("T")
-# Arrays by name, each with the examples along dim 0.
+# A batch has arrays by name, each with the examples along dim 0.
 Batch = dict[str, NDArray[np.generic]]
-# Shows one line to the user, e.g. to announce a slow file conversion.
+# Such a function shows one line to the user, e.g. to announce a slow file conversion.
 LogFn = Callable[[str], None]
-# Runs a function in every process and returns all results, which must be
-# JSON-serializable. If the function raises in one process, every process raises.
+# Such a function runs its argument in every process and returns all results, which must
+# be JSON-serializable. If the argument raises in one process, every process raises.
 GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
 MAX_LISTED_CLASSES = 20
 NO_TARGET = "the table has no `target`: add `target = COLUMN`"
-# Batch key of the optional per-example weights, whose mean over the training set is 1.
+# A batch may have per-example weights under this key. Their mean over the training set
+# is 1.
 EXAMPLE_WEIGHT = "w"
-# Keys of the further columns that a table may give a model that learns by sums.
+# A table may add these keys to a batch for a statistical model: whether a row had the
+# event, what is added to its linear predictor, and its cluster.
 EVENT, OFFSET, CLUSTER = ROLES = "event", "offset", "cluster"
-# Checkpoint key of the digest of all data, and key prefix of per-file digests.
+# Checkpoints store the digest of all data under this key. It is also the prefix of the
+# keys of single files.
 CONTENTS_KEY = "data contents"
-# Key prefix of the digest of a file whose name stays at its site.
+# This prefix is for a file whose name must stay at its site, and which is therefore
+# known by a number.
 NUMBERED_FILE_KEY = f"{CONTENTS_KEY} of file #"
 
 
@@ -78,7 +82,7 @@ def format_value(value: str | float | bool) -> str:
 
 
 def fold_name(name: str) -> str:
-    """Returns the same text for names that a person would take for one."""
+    """Returns a name without differences of case, outer spaces and Unicode form."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
@@ -132,10 +136,11 @@ class Fingerprint:
         preprocessing: JSON-serializable state that inference needs to preprocess new
             inputs, such as the tokenizer, class names or column means.
         flow: For each site, how many rows of a table were left out and used.
-        scans: What sites with tables of their own have said of them, by site.
-        merged: Under `privacy`, the digests of the local files, which `digests` has
-            only as one. Neither these nor the checksums of `files` may then be stored
-            or sent. See `privacy/fingerprints.py`.
+        scans: The statistics that each site with files of its own has told the others,
+            by site. See `source.py`.
+        merged: Under differential privacy, the digests of the single local files, for
+            which `digests` has one combined entry. Neither these nor the checksums of
+            `files` may then be stored or sent. See `privacy/fingerprints.py`.
     """
 
     digests: Mapping[str, str]
@@ -199,8 +204,9 @@ class Framing(NamedTuple):
             side. By default it is `size`, and nothing is cut.
         interpolation: The name of Pillow's filter for resizing.
         channels: 3 for colour, or 1 for grey.
-        rounds_down: Whether an odd margin is rounded down, as `transformers` does it.
-            timm rounds it to an even number.
+        rounds_down: Whether the offset of the cut is rounded down if the margin is odd,
+            as in `transformers`. Otherwise it is rounded to an even number, as in the
+            library timm.
     """
 
     size: tuple[int, ...]

@@ -16,8 +16,8 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import format_value
 from diamond.runtime.data.sites.dataset import SiteDataset
 
-MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
-MAX_LISTED_COLUMNS = 8  # per row of `describe_reading`
+MAX_LISTED_CLASSES = 4  # A row of `describe_sites` lists this many classes.
+MAX_LISTED_COLUMNS = 8  # A row of `describe_reading` lists this many columns.
 ABSENT_LEGEND = (
     "?: files not available here; estimates use the first available site instead;",
     "   additional classes or categories would enlarge the model and its messages",
@@ -42,7 +42,8 @@ def describe_sites(data: SiteDataset, axis: str) -> str:
     """
     counts, absent_sites = data.counts, data.absent_sites
     classes = data.fingerprint.preprocessing.get("classes", ())
-    # Another site's names must not rewrite the terminal.
+    # Class names may come from another site, so control characters are escaped before
+    # they reach the terminal.
     names = {i: shorten(repr(format_value(x))[1:-1]) for i, x in enumerate(classes)}
     rows = [[axis, "to train on", "held out", "classes", "most common"]]
     for rank, site in enumerate(counts):
@@ -63,7 +64,7 @@ def describe_sites(data: SiteDataset, axis: str) -> str:
 
 
 def describe_chats(data: object) -> str:
-    """Shows the conversations of the first local site. Empty for other data."""
+    """Returns the summary of the first local site's chats, or "" for other data."""
     first = (
         next(iter(data.datasets.values())) if isinstance(data, SiteDataset) else data
     )
@@ -91,7 +92,7 @@ def describe_parties(table: Table) -> str:
 
 
 def describe_reading(preprocessing: Mapping[str, Any]) -> str:
-    """Says how a table's files are read. Empty for other data.
+    """Describes how a table's files are parsed, or returns "" for other data.
 
     Example:
         >>> reading = {"dialects": [], "kinds": {"x": "numbers"}, "forms": {}}
@@ -101,7 +102,9 @@ def describe_reading(preprocessing: Mapping[str, Any]) -> str:
     """
     lines = []
     for state in preprocessing.get("parties", [preprocessing]):
-        if isinstance(state, str) or "reading" not in state:  # private, or no table
+        # The data is no table, or belongs to a party that keeps its preprocessing
+        # private.
+        if isinstance(state, str) or "reading" not in state:
             continue
         reading = state["reading"]
         for encoding, separator, header, quotes in reading["dialects"]:

@@ -1,10 +1,11 @@
-"""The rules by which a run that an earlier release began keeps reading its data.
+"""Holds the rules by which a run from an earlier release keeps reading its data.
 
-A run's weights belong to the way in which it has read its data, even where that way was
-wrong. So a run keeps the rules of the format in which it began, and warns where they
-misread something. `Rules` lists every difference, and a reader asks the field that
-concerns it. The functions below are the old readers themselves, and those for tables
-are in `table/format_1.py`.
+A run's directory has a numbered *format*, which tells the release that began it. The
+run's weights fit the data as that release read it, even where it read wrongly. So a run
+keeps the rules of its first format, and warns where they misread something. `Rules`
+lists every difference, and a reader asks the field that concerns it. The functions
+below are the old readers themselves, and those for tables are in
+`tables/files/format_1.py`.
 """
 
 import contextlib
@@ -28,8 +29,9 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.system.notes import as_warning
 
 T = TypeVar("T")
-# A reader that has applied an old rule adds one of these to `inputs.json`, where it
-# outlasts the checkpoints of that format.
+# A reader that has applied an old rule adds one of these markers to the run's
+# `inputs.json`. The run thus remembers its first format after its old checkpoints are
+# gone.
 FORMAT_1_MARKER, FORMAT_2_MARKER = {"format": 1}, {"format": 2}
 
 
@@ -44,11 +46,11 @@ class Rules(NamedTuple):
             folders such as `train`, `val` and `@eaDir` may be classes.
         guesses_types: pyarrow guesses the type of each column in each file of a table,
             so `01` is 1, and a column without a name is an input.
-        misreads_configs: A pretrained model is that of `restate_format_1`, and its
-            files are not checked.
-        lacks_cohorts: For learning by sums, levels sort as text, rows without a
-            category are the reference, means ignore weights, and `inputs = []` takes
-            all columns.
+        misreads_configs: The configuration of a pretrained model is interpreted as
+            `restate_format_1` does it, and its files are not checked.
+        lacks_cohorts: In learning by sums, the values of a category sort as text, rows
+            without a category count as its first value, means ignore weights, and
+            `inputs = []` takes all columns.
         keeps_rough_errors: A regression takes no further pass for its standard errors.
     """
 
@@ -61,7 +63,12 @@ class Rules(NamedTuple):
     keeps_rough_errors: bool = False
 
     def narrow(self, config: object) -> "Rules":
-        """Returns the rules for some data. A setting that a rule predates ends it."""
+        """Returns the rules that apply to the data with the settings `config`.
+
+        The rules for tables are dropped for other data. They are also dropped for a
+        table that uses a setting which the old release lacked, since that release
+        cannot have read it.
+        """
         if not isinstance(config, Table) or list_cohort_settings(config):
             return self._replace(guesses_types=False, lacks_cohorts=False)
         dialect = config.encoding, config.separator, config.header, config.quotes
@@ -70,7 +77,11 @@ class Rules(NamedTuple):
         return self._replace(guesses_types=self.guesses_types and is_plain)
 
     def unset_empty_inputs(self, config: T, model: object) -> T:
-        """Keeps the old meaning of `inputs = []`, which gradient descent also has."""
+        """Makes a table's `inputs = []` mean all columns, where it has that meaning.
+
+        It has for gradient descent, and for old runs that learn by sums. In newer runs
+        that learn by sums, it means no columns.
+        """
         is_old = self.narrow(config).lacks_cohorts or find_regime(model).has_gradients
         if is_old and isinstance(config, Table) and config.inputs == ():
             return replace(config, inputs=Unlisted())
@@ -104,7 +115,7 @@ def read_corpus(
     with as_data_error("the text cannot be read"):
         texts = [np.fromfile(path, np.uint8) for path in paths]
     visible: set[Path] = set()
-    with contextlib.suppress(DataError):  # all are hidden
+    with contextlib.suppress(DataError):  # The search fails if all files are hidden.
         visible.update(find_files(root, pattern, skips_hidden=True))
     marks = (re.escape(mark) for pair in corpus.ENCODINGS.values() for mark in pair)
     not_text = b"|".join([*corpus.DECOMPRESSORS, *corpus.CONTAINERS, *marks])
@@ -123,7 +134,7 @@ def is_hidden(name: str) -> bool:
 
 def decode_image(path: Path, framing: Framing) -> NDArray[np.uint8]:
     """Like `pixels.decode_image`, but clips at 255 and ignores transparency."""
-    from PIL import Image, ImageOps  # optional
+    from PIL import Image, ImageOps  # Pillow is an optional dependency.
 
     from diamond.runtime.data.readers.pixels import READ_ERRORS
 
@@ -134,8 +145,8 @@ def decode_image(path: Path, framing: Framing) -> NDArray[np.uint8]:
 
 
 def warn_of_pixels(paths: Sequence[Path], log: LogFn) -> None:
-    """Warns of the first image that is deep or transparent."""
-    from PIL import Image  # optional
+    """Warns of the first image that has more than 8 bits, or is transparent."""
+    from PIL import Image  # Pillow is an optional dependency.
 
     from diamond.runtime.data.readers.pixels import READ_ERRORS
 

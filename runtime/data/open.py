@@ -1,8 +1,9 @@
-"""Reads the kinds of data that need no application, and converts epochs to steps.
+"""Chooses the reader for digits, arrays, text or images, and converts epochs.
 
-A scheme describes its data with a frozen dataclass such as `Digits(batch=32)`, whose
-type has a row in `READERS`. A reader that needs an optional library is imported only
-when it is used. `assembly/sources.py` adds tables and chats.
+A scheme, the user's declaration of a run, describes its data with a frozen dataclass
+such as `Digits(batch=32)`, whose type has a row in `READERS`. A reader that needs an
+optional library is imported only when it is used. Tables and chats are read outside
+this folder, and `assembly/sources.py` adds them.
 """
 
 import contextlib
@@ -21,7 +22,8 @@ from diamond.runtime.data.readers.text import open_text
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.extras import format_extra_command
 
-# Sequence length of text batches if the model is not the built-in transformer.
+# Text batches have this sequence length unless the scheme or the built-in transformer
+# sets one.
 DEFAULT_CONTEXT = 128
 
 
@@ -65,7 +67,7 @@ READERS: dict[type, Callable[[Any, ReadOptions], Dataset]] = {
 
 
 def read_examples(config: Any, options: ReadOptions) -> Dataset:
-    """Returns the examples of data in `READERS` or of a plugin, or raises `DataError`.
+    """Opens data that has a row in `READERS` or a plugin, or raises `DataError`.
 
     Example:
         >>> read_examples(Digits(batch=32), ReadOptions()).batch_at(7)["x"].shape

@@ -1,4 +1,9 @@
-"""All that a reader needs to know besides the settings of its own data."""
+"""Defines `ReadOptions`: what a reader of data must know of the rest of the run.
+
+A reader takes two arguments. The first has the settings of its own kind of data, such
+as the files and the batch size. The second has these options, which are the same for
+all kinds.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +16,8 @@ from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.runtime.data.dataset import Framing, LogFn, no_log
 from diamond.runtime.data.old_formats import CURRENT, Rules
 
-# Returns a site's description of its own table (`--site-data`), given the site's index.
+# Such a function takes a site's index, and returns that site's description of its own
+# column names, codes and units (`--site-data`).
 Descriptions = Callable[[int], SiteData]
 
 
@@ -29,8 +35,9 @@ class ReadOptions:
         partition: How the examples are spread over sites, if they are.
         is_private: Whether to refuse data in which a single example could decide how
             all the others are read, which differential privacy cannot hide.
-        rules: The rules of the format in which the run began.
-        framing: The size and crop of an imported model, which replace those of images.
+        rules: The rules of the release under which the run began (`old_formats.py`).
+        framing: How an imported model needs its images resized and cropped. It replaces
+            the `size` in the settings of images.
     """
 
     root: Path = Path()

@@ -20,13 +20,14 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json
 
-# Subdirectory of `root` for decoded images, tokenized text and converted tables.
+# This subdirectory of `root` holds decoded images, tokenized text and converted tables.
 CACHE_DIR = ".diamond"
 # Arrays up to this size are loaded into memory, and larger ones are read in blocks. The
 # two are fingerprinted differently, so changing the limit would break checkpoints.
 MAX_EAGER_BYTES = 64 * 2**20
-MAX_CACHED_BYTES = 256 * 2**20  # of a result that `load_cached` keeps
-# Files and directories that Windows, macOS and Synology add and hide without a dot.
+MAX_CACHED_BYTES = 256 * 2**20  # `load_cached` reads no larger result back.
+# Windows, macOS and Synology add these files and directories, and hide them without a
+# dot.
 SYSTEM_NAMES = ("Thumbs.db", "desktop.ini", "__MACOSX", "@eaDir")
 
 
@@ -50,9 +51,10 @@ def make_cache_key(identity: bytes) -> str:
 
 
 def load_cached(root: Path, key: object, compute: Callable[[], Any]) -> Any:
-    """Returns `compute()` as JSON would, from the cache if that has it under `key`.
+    """Returns the result of `compute()`, from the cache if that has it under `key`.
 
-    The `repr` of `key` must change whenever the result would.
+    The result always passes through JSON, so tuples come back as lists. The `repr` of
+    `key` must change whenever the result would.
     """
     name = f"{make_cache_key(repr(key).encode())}.json"
     with contextlib.suppress(OSError, ValueError):  # The file is missing or corrupt.
@@ -102,7 +104,7 @@ def find_files(root: Path, pattern: str, *, skips_hidden: bool = False) -> list[
             f"no file matches `{pattern}` in {root.absolute()}: mend the path, or give "
             "`run` another folder as `--data-root`"
         )
-    real_root = root.resolve()  # once, since there may be thousands of files
+    real_root = root.resolve()  # The root is resolved once for thousands of files.
     for path in paths:
         _check_file(real_root, path)
     return paths

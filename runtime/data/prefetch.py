@@ -27,7 +27,8 @@ class Prefetcher(Generic[T]):
         start: First step.
         stop: End of the step range, exclusive.
         depth: Maximum number of items produced but not yet consumed.
-        put_back: Is told at the end how many items were produced but never yielded.
+        put_back: Receives at the end the number of items that were produced but never
+            yielded, so that a privacy budget is not charged for them.
 
     Attributes:
         error: The exception from `produce`, set as soon as it is raised, or None.
@@ -67,7 +68,7 @@ class Prefetcher(Generic[T]):
     def __exit__(self, *exc_info: object) -> None:
         """Stops the thread, waiting for any call of `produce` that is in progress."""
         self._is_closed.set()
-        self._free_slots.release()  # wakes the thread if it is waiting for a slot
+        self._free_slots.release()  # This wakes the thread if it is waiting for a slot.
         self._thread.join()
         # An item that has left the queue counts as used, whatever became of it.
         self._put_back(sum(item is not self.error for item in self._items.queue))
@@ -79,7 +80,7 @@ class Prefetcher(Generic[T]):
                 return
             try:
                 self._items.put(self._produce(step))
-            except BaseException as error:  # re-raised by the consumer
+            except BaseException as error:  # The consumer raises it again.
                 self.error = error
                 self._items.put(error)
                 return

@@ -1,4 +1,9 @@
-"""Counts distinct rows, so that nothing leaves a site that stands on too few."""
+"""Counts distinct rows, so that no statistic leaves a site that covers too few.
+
+A site is one holder of data, and its policy may demand that every statistic cover a
+minimum number of rows. Copies of one row would reveal as much as the row itself, so
+they count once.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
@@ -8,7 +13,8 @@ import numpy as np
 
 from diamond.runtime.data.sampling import Integers
 
-# Takes a row's index, and returns a value that is the same for equal rows.
+# Such a function takes a row's index, and returns a value that is the same for equal
+# rows.
 ReadRow = Callable[[int], Hashable]
 
 
@@ -36,7 +42,11 @@ class RowTally:
             seen.add(self._read_row(row))
 
     def add_departures(self, rows: Integers, x: np.ndarray, usual: np.ndarray) -> None:
-        """Adds to a set for each column of `x` the rows without its `usual` value."""
+        """Adds the rows that differ from the `usual` value of each column of `x`.
+
+        Each column has its own set, named by its index. If few rows differ, the
+        column's mean would give their values away.
+        """
         departs = (x != usual) & ~(np.isnan(x) & np.isnan(usual))
         for column in np.flatnonzero(departs.any(axis=0)):
             self.add(int(column), rows[departs[:, column]])

@@ -1,4 +1,4 @@
-"""Reproducible shuffling and train/held-out splitting of example indices.
+"""Shuffles example indices reproducibly, and splits off the held-out ones.
 
 A resumed run must see the same examples as an uninterrupted one, even after a NumPy
 upgrade. `Generator.permutation` may change between releases, but NumPy guarantees the
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 Integers = NDArray[np.int64]
 MIN_ROWS_TO_SAMPLE = 2**20
-# (seed, epoch, size) -> permutation of `range(size)`.
+# Such a function maps (seed, epoch, size) to a permutation of `range(size)`.
 PermutationFn = Callable[[int, int, int], Integers]
 
 
@@ -117,7 +117,10 @@ def make_fast_permutation(seed: int, stream: int, size: int) -> Integers:
 
 
 def count_sampled_rows(num_rows: int) -> int:
-    """Returns how many of a site's rows a rough pass of learning by sums reads.
+    """Returns how many of a site's rows are read when an estimate suffices.
+
+    A logistic regression on many rows finds its starting point from such a sample
+    (`sums/regressions/regression.py`).
 
     Example:
         >>> count_sampled_rows(1000), count_sampled_rows(2**24)

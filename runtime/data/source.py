@@ -1,10 +1,11 @@
-"""What a kind of data must do so that a scheme can open it, alone or at sites.
+"""Defines the functions that each kind of data provides in order to be opened.
 
-Data is opened in two phases, because sites with files of their own must agree in
-between. Each site *reads* its files, and tells the others a *scan* of them: the names
-of its classes, or a table's columns and their statistics. With the scans of all sites,
-each then *opens* its data, so that a number means the same at every site. Data that
-one process has as a whole needs no scans.
+Data is opened in two phases, because *sites*, the separate holders of data in a
+federated run, must agree in between. Each site *reads* its files, and tells the others
+a *scan* of them: the names of its classes, or a table's columns and their statistics.
+With the scans of all sites, each then *opens* its data, so that a class index or a
+feature means the same at every site. Data that one process has as a whole needs no
+scans.
 
 `assembly/sources.py` has the `Source` of each kind, and `assembly/data.py` calls them.
 """
@@ -16,16 +17,17 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.options import ReadOptions
 
-# Makes one site's dataset, given the site's index and where its notes should go.
+# Such a function makes one site's dataset, given the site's index and a function that
+# logs its notes.
 OpenSite = Callable[[int, LogFn], Dataset]
 
 
 class ScanFormat(NamedTuple):
-    """What can be done with scans alone, as by a coordinator that has no data.
+    """The functions on scans that a coordinator needs, which has no data itself.
 
     Attributes:
-        check: Raises a `ValueError` unless another site's JSON is a scan. The message
-            quotes nothing of it.
+        check: Raises a `ValueError` unless another site's JSON is a scan. The JSON is
+            not trusted, so the message quotes nothing of it.
         compare: Takes a scan, another site's scan and that site's index. Returns why
             the two cannot train together, as a phrase to follow "site N", or None.
     """
@@ -43,7 +45,8 @@ class Source(NamedTuple):
         open: Turns a result of `read` into a dataset. If the options have a partition,
             the examples are dealt to the given number of sites.
         scan: Returns what a site tells the others of its result of `read`, as JSON.
-        agree: Takes the scheme, the local sites' results of `read`, a scan or None for
+        agree: Merges the scans, and returns the function that opens each local site. It
+            takes the scheme, the local sites' results of `read`, a scan or None for
             each site, and whether each site has sent its own scan.
     """
 

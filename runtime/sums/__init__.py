@@ -10,12 +10,11 @@ until the model says that it is done:
 3. Each site updates the parameters from those totals, with the same result.
 
 Start with `contract.py`, which says what a model must provide, and then read
-`kmeans.py` as an example. `build.py` makes the model that a *scheme*, the user's
-declaration of the run, asks for.
+`models/kmeans.py` as an example. `build.py` makes the model that a *scheme*, the user's
+declaration of the run, asks for, and `method.py` hands it to the training loop.
 
-The regressions are put together in `regression.py` and `cox.py`. `design.py` derives
-their features, `linear_model.py` and `families.py` define the models, `newton.py` fits
-them, `closing.py` adds robust errors, and `regression_tables.py` reports the result.
-The other models are in `describe.py`, `kaplan_meier.py`, `components.py` and
-`factors.py`.
+`regressions/` has the linear, logistic, Poisson and Cox models, and `models/` has the
+others. They share the arithmetic of `moments.py`, and get the names of their features
+from `columns.py`. `joined.py` fits several models in the same passes, and `explain.py`
+describes a run for `diamondc explain`.
 """

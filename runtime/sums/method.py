@@ -1,4 +1,8 @@
-"""Learning by sums as a `Method`, by which the ordinary loop and engines run it."""
+"""Lets the ordinary training loop and engines run a model that learns by sums.
+
+A `Method` tells the core how the steps of a run learn. `BySums` makes each step one
+pass over all rows, by wrapping the engine of gradient descent in a `PassEngine`.
+"""
 
 import math
 from collections.abc import Mapping
@@ -46,7 +50,8 @@ class PassEngine(Wrapper):
         self._gather = partial(gather_results, peers)
 
     def is_compiled(self, state: Any) -> bool:
-        return True  # Compiling takes no time beside a pass, which is no pause.
+        # The loop need not announce compilation, which is short beside a pass.
+        return True
 
     def step(self, state: Any, batch: Batch) -> tuple[Any, Outputs]:
         return self._passes.step(state, batch, self.engine.step, self._gather)
@@ -60,7 +65,8 @@ class PassEngine(Wrapper):
         return self.engine.conclude(state, run, step)
 
     def plan_resharding(self, saved: Meta, meta: Meta) -> None:
-        return None  # Every device has the whole state.
+        # Another mesh needs no resharding, since every device has the whole state.
+        return None
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,11 @@
-"""Brings a site's description of its data to the reader of tables.
+"""Merges a site's description of its own data into the settings of a table.
 
-The description is merged into the table's settings only when the files are read, so it
-is in neither the scheme nor anything else that is stored or sent.
-`table/translation.py` converts the values.
+The sites of a study, such as hospitals, share one scheme, but their files may use other
+column names, codes and units than it does. A site states these differences in a
+*description*, which it passes with `--site-data`. The description is merged into the
+table's settings only when the files are read, so its contents are neither stored nor
+sent. `files/names.py` then renames the columns, and `files/translation.py` converts the
+values.
 """
 
 import dataclasses
@@ -20,11 +23,15 @@ from diamond.runtime.tables.values import select_names
 
 @record
 class DescribedTable(Table):
-    """A table's settings at one site. Its `repr` keys the caches of scans.
+    """A table's settings, together with the description of one site.
+
+    The `repr` of the settings is part of the key under which statistics are cached, so
+    a changed description makes the table be read again.
 
     Attributes:
         columns: The described columns, each with all its missing values as text.
-        digest: The key and the value by which a checkpoint knows the description.
+        digest: A name and a hash of the description. Checkpoints store them, so that a
+            run notices when it is resumed with another description.
     """
 
     columns: tuple[SiteColumn, ...] = ()
@@ -47,7 +54,8 @@ def apply_description(
     missing = (*config.missing_values, *map(format_value, description.missing_values))
     own = _list_settings(description)
     stated = {x: repr(value) for x, value in own.items()}
-    # Unlike `repr`, this omits defaults, so that a new argument changes no digest.
+    # Unlike `repr`, `format_term` omits arguments at their defaults. The digest thus
+    # stays the same when a later release adds an argument.
     stated["columns"] = repr(sorted(map(format_term, description.columns)))
     own["digest"] = (
         f"{CONTENTS_KEY} of site {site}'s description",
@@ -59,12 +67,16 @@ def apply_description(
 
 
 def _list_settings(term: Table | SiteData) -> dict[str, Any]:
+    """Returns the settings that are not None, by their names."""
     values = {x.name: getattr(term, x.name) for x in dataclasses.fields(term)}
     return {name: value for name, value in values.items() if value is not None}
 
 
 def _add_missing(column: SiteColumn, missing: tuple[str, ...]) -> SiteColumn:
-    """Adds those of the table's missing values that are not codes of the column."""
+    """Adds the table's missing values to those of one column.
+
+    A value that the column lists among its codes has a meaning, and is not added.
+    """
     coded = select_names((x for code in column.codes for x in code.own), missing)
     values = (*column.missing_values, *(x for x in missing if x not in coded))
     return dataclasses.replace(column, missing_values=(*map(format_value, values),))
@@ -81,7 +93,7 @@ def get_digests(config: Table) -> dict[str, str]:
 
 
 def name_own_columns(error: str, description: SiteData) -> str:
-    """Adds the site's own name to each of the study's columns in an error's text."""
+    """Adds the site's own column names to an error that uses the scheme's names."""
     for column in description.columns:
         name, own = f"`{column.name}`", f"`{column.own_name}`"
         if own not in error:

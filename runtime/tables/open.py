@@ -1,9 +1,9 @@
 """Opens a table as a dataset: in memory if it is small, streamed if it is large.
 
-Opening has two phases. `scan_table` finds the files, chooses the columns and computes
-their statistics. `ScannedTable.open` then builds the dataset. In between, the sites of
-a federated run (replicas with separate files) can merge their statistics, so that all
-of them scale features and number classes identically.
+Opening has two phases. `scan_table` finds the files, chooses the columns and the rows,
+and computes their statistics. `ScannedTable.open` then builds the dataset. In between,
+the sites of a federated run, which are holders of separate files, can merge their
+statistics, so that all of them scale features and number classes identically.
 """
 
 import itertools
@@ -91,22 +91,27 @@ class ScannedTable(NamedTuple):
 
     Attributes:
         config: Table settings: files, column roles and batch size.
-        options: How the table is read.
-        blocks: Row blocks of all files, with the rows in use.
+        options: The root directory, the seed, the model and the loss of the run.
+        blocks: The blocks of rows of all files. They show only the rows that are in
+            use.
         layout: Input and target columns.
         split: Selection of the held-out rows.
         stats: Column statistics of this table alone.
-        reading: How the files are read.
-        roles: Reader of events, offsets and clusters.
+        reading: How the text in the files is parsed into numbers, times and names.
+        roles: The reader of the event, offset and cluster columns of a regression.
         is_large: Whether the table is streamed.
-        limit: The most values of a category, which tells how the model takes them:
-            one-hot, as indices (`MAX_CODES`), or `HASHED`.
-        text: The column of texts, with its tokenizer, which no scan includes.
-        cohort: How the rows were chosen.
-        unmatched: Result of `find_unmatched`.
-        declarations: The orders of values in the files.
-        min_rows: The fewest rows that a policy allows behind a count.
-        is_withheld: Returns whether it keeps a count at the site.
+        limit: The most distinct values that a category may have. It also tells how the
+            model takes categories: one-hot (`MAX_CATEGORIES`), as indices
+            (`MAX_CODES`), or hashed (`HASHED`).
+        text: The column of free text with its tokenizer, if there is one. It has no
+            statistics.
+        cohort: All rows of the files, with the rules by which some were left out.
+        unmatched: An error message for each value that the scheme names and no row has.
+            The error is raised only if no other site has the value either.
+        declarations: The orders that the files declare for the values of categories.
+        min_rows: The fewest rows that a count may cover if it is to leave the site. The
+            site's policy, which limits what may leave it, sets this number.
+        is_withheld: Returns whether the policy forbids telling others a given count.
     """
 
     config: Table
@@ -131,8 +136,8 @@ class ScannedTable(NamedTuple):
 
         Args:
             log: Receives the mapping from class index to class name.
-            stats: Statistics to preprocess with, e.g. from `merge_sites`. Defaults to
-                this table's statistics.
+            stats: The statistics to preprocess with, such as those merged from all
+                sites. The default is this table's own.
 
         Raises:
             DataError: If a column's values do not suit its role.
@@ -175,7 +180,11 @@ class ScannedTable(NamedTuple):
 
     @property
     def orders_levels(self) -> bool:
-        """Whether values are ordered by their meaning, and do not just sort as text."""
+        """Whether categories and classes are ordered as `rows/levels.py` describes.
+
+        They are if the scheme states an order, or if the model compares each value with
+        the first, as a regression does. Otherwise they sort as text.
+        """
         is_stated = bool(self.config.levels) or self.config.event_class is not None
         has_references = find_model_entry(self.options.model).has_references
         return is_stated or (
@@ -183,10 +192,13 @@ class ScannedTable(NamedTuple):
         )
 
     def settle_stats(self, *, is_whole: bool = True) -> TableStats:
-        """Returns `stats` with levels in order. If `is_whole`, they cover all sites.
+        """Returns the statistics with categories and classes in their final order.
+
+        `is_whole` says that the statistics cover all sites. Only then is it certain
+        that a value which they lack does not exist.
 
         Raises:
-            DataError: If they do, and yet no row has a value that the scheme states.
+            DataError: If they are whole, and no row has a value that the scheme names.
         """
         if is_whole and self.unmatched:
             raise DataError(self.unmatched[min(self.unmatched)])
@@ -197,7 +209,12 @@ class ScannedTable(NamedTuple):
         )
 
     def iter_events(self, classes: Sequence[Any]) -> Iterator[NDArray[Any]]:
-        """Yields each row's number of events by blocks, if the model has events."""
+        """Yields for each block an array with each row's number of events.
+
+        An event is a 1 in the `event` column of survival data, a count in the target of
+        a Poisson model, or the positive one of two `classes` in a logistic regression.
+        For other models nothing is yielded.
+        """
         entry, target = find_model_entry(self.options.model), self.layout.target
         events, baseline = classes[-1:], getattr(self.options.model, "baseline", None)
         if baseline is not None and select_names([baseline], map(format_value, events)):
@@ -207,11 +224,14 @@ class ScannedTable(NamedTuple):
                 yield read_events(block, self.config)
             elif entry.amount == "count":
                 counts = read_numbers(block.read_column(target), np.float64)
-                yield np.nan_to_num(counts, posinf=0, neginf=0)  # refused when read
+                # Counts that are not finite are refused later, when the rows are
+                # encoded.
+                yield np.nan_to_num(counts, posinf=0, neginf=0)
             elif entry.has_references and len(classes) == 2:
                 yield mark_values(block, target, events)
 
     def _count_flow(self, classes: Sequence[Any]) -> Flow:
+        """Counts the rows that were read, left out, held out and trained on."""
         num_rows, num_train = self.stats[:2]
         counts = {"held_out": num_rows - num_train, "used": num_train}
         counts |= self.cohort.left_out
@@ -222,6 +242,7 @@ class ScannedTable(NamedTuple):
         return make_flow(0, counts, events, self.is_withheld)
 
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
+        """Returns the encoder of blocks, and logs the classes and any warnings."""
         check_stats(stats, self.config, self.layout, self.limit)
         has_codes = self.limit == MAX_CODES
         encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
@@ -238,7 +259,8 @@ class ScannedTable(NamedTuple):
         if is_study and not self.blocks[0].file.rules.lacks_cohorts:
             flow = self._count_flow(reader.class_encoding.values)
             reader.fingerprint = replace(reader.fingerprint, flow=[flow])
-        # The result of learning by sums names its classes, and shows no indices.
+        # The class indices are of no use in learning by sums, whose results show the
+        # classes by name.
         if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
         if self.blocks[0].file.rules.guesses_types:
@@ -268,7 +290,7 @@ class ScannedTable(NamedTuple):
 
 
 def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
-    """Opens the files of a table and computes its column statistics.
+    """Opens the files of a table, chooses its rows and computes their statistics.
 
     A model that learns by sums reads in float64, and may need no target.
 
@@ -295,7 +317,8 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     blocks, cohort = choose_rows(blocks, config, layout, model, log)
     if options.is_private:
         refuse_close_calls(cohort.blocks, cohort.ranges, config)
-    if cohort.left_out:  # The targets may have become classes.
+    # Without the rows that were left out, the targets may all be class indices.
+    if cohort.left_out:
         layout = choose_columns(blocks, chosen, loss)
     is_guessed = blocks[0].file.rules.guesses_types
     num_rows = int(count_rows(blocks).sum())
@@ -303,7 +326,8 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     if text:
         text = text.survey(blocks, config, log, root)
         num_bytes += num_rows * text.row_bytes
-    # A category takes one number in memory, and these have a limit of their own.
+    # A category takes one number for each row in memory. The categories are held
+    # against the limit separately from the other columns.
     category_bytes = 0 if is_guessed else num_rows * 4 * len(layout.categories)
     check_logarithms(blocks, layout.numbers, model)
     roles = RoleReader(config, (), "time" if config.event else entry.amount)
@@ -332,7 +356,7 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
         log(f"reading {num_rows:,} rows once, to compute column statistics")
         return scan_rows(blocks, config, layout, limit)
 
-    # The batch size does not affect the result and is excluded from the key.
+    # The batch size does not affect the statistics, so the cache's key leaves it out.
     form = "hashed" if limit == HASHED else has_codes
     settings = replace(config, batch=1), loss, blocks[0].file.rules, is_exact, form
     cached = load_or_compute(root, blocks, settings, scan)
@@ -341,7 +365,12 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
 
 
 def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
-    """Compares a table of format 1 with the same files, read by the current rules."""
+    """Yields what a run of format 1 reads wrongly, as phrases for a warning.
+
+    Such a run began under an early release, and keeps that release's way of parsing
+    (`data/old_formats.py`). The faults are found by reading the files again by the
+    current rules.
+    """
     try:
         new = scan_table(
             old.config, ReadOptions(old.options.root, loss=old.options.loss)

@@ -1,9 +1,13 @@
-"""A table's *scan*: its columns and their statistics, as a site tells them to others.
+"""Defines a table's *scan*: what a site tells others of its columns.
+
+A site is one holder of data. Before training, the sites exchange scans, so that all of
+them can scale features and number classes alike. A scan has the names and the
+statistics of the columns, and no rows.
 
 A scan is sent and stored as nested JSON lists, so the order of the fields of these
 classes must not change. `check_scan` validates the JSON of another site, and `to_scan`
-gives names to its parts. This module does not import pyarrow, which a coordinator
-without data need not have.
+gives names to its parts. This module does not import pyarrow, because the coordinator
+of the sites has no data and may lack that library.
 """
 
 import itertools
@@ -18,7 +22,7 @@ from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.source import ScanFormat
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
-# Features and weights are read as float32, which also bounds their sums.
+# Features and weights are read as float32, which bounds each value and their sums.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
 
@@ -56,7 +60,7 @@ class ColumnLayout(NamedTuple):
 
     @property
     def names(self) -> list[str]:
-        """The inputs and the target."""
+        """The names of the input columns and of the target column."""
         return [*self.numbers, *self.categories, *filter(None, [self.target])]
 
     def find_column(self, index: int) -> str:
@@ -66,7 +70,7 @@ class ColumnLayout(NamedTuple):
 
 
 class TableStats(NamedTuple):
-    """Mergeable statistics of a set of rows.
+    """The statistics of a set of rows, which can be merged with those of others.
 
     Fields that the table's settings do not need are empty. The tuple is saved as a JSON
     list, so the order of the fields must not change.
@@ -74,8 +78,9 @@ class TableStats(NamedTuple):
     Attributes:
         num_rows: Number of rows, including held-out rows.
         num_train: Number of training rows.
-        counts: Number of finite training values of each numeric feature. For a model
-            that learns by sums it is their weight, and the moments are weighted too.
+        counts: The number of finite training values of each numeric feature. For a
+            model that learns by sums it is the total weight of those values, and the
+            means and the sums of squares are weighted too.
         means: Training mean of each numeric feature.
         sum_squares: Sum of squared deviations from that mean.
         categories: Ordered distinct values of each categorical column.
@@ -102,8 +107,10 @@ class Remarks(NamedTuple):
     """What a site says of the values that the scheme or its own files name.
 
     Attributes:
-        unmatched: The keys of `find_unmatched`, for values that the site lacks.
-        declarations: The orders of values that its files declare.
+        unmatched: The numbers of the values that the scheme names and the site's rows
+            lack. `find_unmatched` in `rows/cohort.py` numbers them alike at all sites.
+        declarations: The orders that the site's files declare for the values of
+            categories (`rows/levels.py`).
     """
 
     unmatched: Sequence[int] = ()
@@ -111,11 +118,13 @@ class Remarks(NamedTuple):
 
 
 class Profile(NamedTuple):
-    """What a site says of its columns only so that they can be compared.
+    """What a site says of its columns so that other units or codes show up.
 
     Attributes:
-        gaps: The percentage of missing values, if there are any. None is withheld.
-        scales: The winsorized mean and standard deviation, rounded, unless withheld.
+        gaps: The percentage of missing values in each column that has any. It is None
+            if the site's policy withholds the figure.
+        scales: The rounded mean and standard deviation of each numeric column, with
+            outliers clipped. A column is absent if too few rows stand behind them.
     """
 
     gaps: Mapping[str, int | None] = {}
@@ -123,7 +132,10 @@ class Profile(NamedTuple):
 
 
 class Scan(NamedTuple):
-    """All that a site tells of its table. A stored scan may lack the last two parts."""
+    """All that a site tells others of its table.
+
+    A scan that an earlier release has stored may lack the last two parts.
+    """
 
     layout: ColumnLayout
     stats: TableStats
@@ -132,7 +144,7 @@ class Scan(NamedTuple):
 
 
 def to_scan(value: Any) -> Scan:
-    """Returns a scan's JSON, or a scan, as a `Scan`."""
+    """Converts the JSON of a scan to a `Scan`. A `Scan` is accepted too."""
     parts = zip(Scan.__annotations__.values(), lists_to_tuples(value), strict=False)
     return Scan(*(kind(*part) for kind, part in parts))
 
@@ -143,7 +155,10 @@ def lists_to_tuples(value: Any) -> Any:
 
 
 def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
-    """Returns the columns that have a unit."""
+    """Returns the columns that hold measurements, and so may differ in their unit.
+
+    These are the scalar inputs, a numeric target, and any `exposure` column.
+    """
     widths = zip(layout.numbers, layout.widths, strict=True)
     roles = "" if layout.has_classes else layout.target, exposure
     return [*(name for name, width in widths if not width), *filter(None, roles)]
@@ -152,7 +167,8 @@ def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
 def check_scan(value: Any) -> None:
     """Raises a `ValueError` unless `value` is a scan that can be merged.
 
-    The message quotes nothing from `value`.
+    The value comes from another site and is not trusted, so the message quotes nothing
+    from it.
 
     Example:
         >>> layout = [["age"], [0], [], "cost", False, False]
@@ -198,7 +214,11 @@ def check_scan(value: Any) -> None:
 
 
 def align_scan(scan: Scan, layout: ColumnLayout) -> Scan:
-    """Returns a scan in the order and case of `layout`, if the names agree."""
+    """Reorders and respells the columns of a scan to match another site's `layout`.
+
+    The scan is returned unchanged unless both have the same columns, apart from their
+    order and the case of their names.
+    """
     own, stats = scan.layout, scan.stats
     order = _find_order(own.numbers, layout.numbers)
     others = _find_order(own.categories, layout.categories)
@@ -217,7 +237,10 @@ def align_scan(scan: Scan, layout: ColumnLayout) -> Scan:
 
 
 def compare_layouts(value: Any, other_value: Any, other_site: int) -> str | None:
-    """Returns why a scan lacks another site's columns, to follow "site N", or None."""
+    """Returns how the columns of two sites' scans differ, or None if they agree.
+
+    The result is a phrase about the first scan, which the caller puts after "site N".
+    """
     scan, layout = to_scan(value), to_scan(other_value).layout
     own, other = _describe_roles(scan.layout), _describe_roles(layout)
     for name in own | other:
@@ -242,6 +265,7 @@ TABLE_SCANS = ScanFormat(check_scan, compare_layouts)
 
 
 def _describe_roles(layout: ColumnLayout) -> dict[str, str]:
+    """Returns a phrase such as "a category" for each column, by its folded name."""
     numbers, widths, categories, target, has_classes, has_text = layout
     roles = dict.fromkeys(categories, "a category")
     for name, width in zip(numbers, widths, strict=True):
@@ -252,6 +276,10 @@ def _describe_roles(layout: ColumnLayout) -> dict[str, str]:
 
 
 def _find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
+    """Returns the index in `names` of each wanted name, or None if they differ.
+
+    Names are matched exactly if that is possible, and otherwise regardless of case.
+    """
     for spell in (str, fold_name):
         positions = {spell(name): index for index, name in enumerate(names)}
         order = [positions.get(spell(name), -1) for name in wanted]
@@ -294,5 +322,6 @@ def _check_name(value: Any) -> None:
 
 
 def _check_number(value: Any, lowest: float, highest: float) -> None:
-    if not lowest <= check_type(float, value) <= highest:  # also true for NaN
+    # NaN fails every comparison, so it is refused too.
+    if not lowest <= check_type(float, value) <= highest:
         raise ValueError("a number is out of range")

@@ -1,4 +1,9 @@
-"""Finds the values that a scheme states among the names in a column."""
+"""Matches the values that a scheme states with the texts in a table's column.
+
+The values of a category are read as texts, which this package calls *names*. A scheme
+may state such a value as a number, a boolean or a date, and a file may spell it in
+several ways: the number 2 may be `2`, `02` or `2.0`.
+"""
 
 import re
 import unicodedata
@@ -7,7 +12,8 @@ from collections.abc import Iterable
 from diamond.runtime.data.dataset import fold_name
 
 Value = str | float | bool
-# `1,000` may be one or a thousand, so it stays a name.
+# This pattern takes a point or a comma as the decimal mark. It excludes `1,000`, which
+# may be one or a thousand.
 NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+|\d+,(?!\d{3}$)\d+)(e[+-]?\d+)?")
 MIDNIGHT = re.compile(r" 00:00:00(\.0+)?$")
 
@@ -26,23 +32,25 @@ def parse_number(name: str) -> float | None:
 
 
 def make_sort_key(name: str) -> tuple[bool, float, str, str]:
-    """Puts numbers in the order of their values, and then names in any case."""
+    """Returns a key that sorts numbers by value, and then other names by alphabet."""
     number = parse_number(name)
     return number is None, number or 0.0, fold_name(name), name
 
 
 def list_meanings(name: str) -> set[Value | None]:
-    """Returns the values that a name stands for: its text, number and date."""
+    """Returns the values that a name can stand for: its text, number and date."""
     return {name, parse_number(name), MIDNIGHT.sub("", name)}
 
 
 def normalize_value(value: Value) -> Value:
-    """Composes the accents of a text, as is done with the names in a column."""
+    """Converts a text to Unicode's composed form, which names in columns have too."""
     return unicodedata.normalize("NFC", value) if isinstance(value, str) else value
 
 
 def select_names(values: Iterable[Value], names: Iterable[str]) -> list[str]:
-    """Returns the names that mean one of some values. A number has several spellings.
+    """Returns the names that stand for one of `values`.
+
+    A number matches all of its spellings, and a text matches only itself.
 
     Example:
         >>> select_names([2], ["02", "2.0", "3"]), select_names(["02"], ["02", "2.0"])

@@ -1,14 +1,20 @@
-"""Matches column names to patterns, without importing pyarrow."""
+"""Matches column names to the patterns of a scheme, in which `*` is a wildcard.
+
+The module does not import pyarrow, so code that has no table to read can use it.
+"""
 
 import re
 from collections.abc import Collection, Iterable
 
 
 def select_columns(patterns: Iterable[str], names: Collection[str]) -> list[str]:
-    """Returns the names that match any pattern, in another case if none else does."""
+    """Returns the names that match any pattern, in the order of the patterns.
+
+    A pattern that matches no name exactly is tried again regardless of case.
+    """
     matches = []
     for pattern in patterns:
-        # Unlike `fnmatch`, this treats `?` and `[` in column names literally.
+        # Unlike `fnmatch`, this expression treats `?` and `[` in a pattern literally.
         expression = re.escape(pattern).replace(r"\*", ".*")
         for flags in (re.DOTALL, re.DOTALL | re.IGNORECASE):
             if matching := list(filter(re.compile(expression, flags).fullmatch, names)):

@@ -1,4 +1,9 @@
-"""Converts the columns that a Python program supplies to arrays, and pads sequences."""
+"""Converts the columns that a Python program supplies to arrays, and pads sequences.
+
+A *template* is the structure of the user's batch, with a name in the place of each
+array. The *form* of an array records how it is read, such as the length to which it is
+padded. A run stores the forms, so that `predict` reads new inputs alike.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,8 +20,8 @@ from diamond.compiler.step.batch_tree import (
 from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.data.dataset import Batch
 
-FORMS = "arrays"  # Key of the `Forms` in a run's preprocessing.
-Examples = list[tuple[int, Any]]  # The row and the array of each example.
+FORMS = "arrays"  # A run's preprocessing has the `Forms` under this key.
+Examples = list[tuple[int, Any]]  # Each entry is an example's row number and its array.
 
 
 class Padded(NamedTuple):
@@ -36,7 +41,7 @@ class ArrayForm(NamedTuple):
 
     Attributes:
         length: The length to which sequences are padded, or None.
-        columns: The order of the columns, if a table is taken for a matrix.
+        columns: The order of the columns, if the array is made from a data frame.
         dtype: The name of its type, before any narrowing to 32 bits.
         num_dims: The number of dims of one example.
     """
@@ -56,7 +61,7 @@ def read_forms(preprocessing: Mapping[str, Any]) -> dict[str, ArrayForm]:
 
 
 def complete_forms(forms: Forms, sample: Batch) -> dict[str, ArrayForm]:
-    """Adds the types and dims that `convert_columns` has found."""
+    """Returns the forms with the type and the number of dims that `sample` has."""
     arrays = {n: sample[jax.tree.leaves(add_masks(n, forms))[0]] for n in forms}
     return {
         name: forms[name]._replace(dtype=array.dtype.name, num_dims=array.ndim - 1)
@@ -93,7 +98,7 @@ def _list_columns(table: Any) -> list[str]:
 
 
 def order_columns(name: str, table: Any, form: ArrayForm | None) -> Any:
-    """Gives a table the columns of training, in their order. Arrays pass unchanged."""
+    """Orders a data frame's columns as in training. Arrays pass unchanged."""
     if not is_table(table) or form is None or not form.columns:
         return table
     keys = {str(key): key for key in list_children(table) or ()}
@@ -106,7 +111,7 @@ def order_columns(name: str, table: Any, form: ArrayForm | None) -> Any:
 
 
 def add_masks(template: Template, forms: Forms) -> Template:
-    """Returns the template of the batches that `convert_columns` makes."""
+    """Returns the template with values and a mask in place of each padded array."""
     if isinstance(template, dict):  # `jax.tree.map` would sort a table's columns.
         return {key: add_masks(part, forms) for key, part in template.items()}
     padded = {name for name, form in forms.items() if form.length}
@@ -152,11 +157,12 @@ def _to_numbers(value: Any) -> Any:
     """Returns an array of booleans or real numbers, or None if `value` is not one."""
     try:
         array = np.asarray(value)
-        if array.dtype == object:  # as pandas gives for mixed and nullable columns
+        # pandas gives objects for mixed and nullable columns.
+        if array.dtype == object:
             array = np.asarray(array.tolist())
     except ValueError:  # The lengths vary.
         return None
-    except (TypeError, RuntimeError):  # e.g. a tensor on a GPU
+    except (TypeError, RuntimeError):  # The value may be a tensor on a GPU.
         return None
     # NumPy does not know that types such as bfloat16 are numbers.
     is_number = jax.numpy.issubdtype(array.dtype, np.number) or array.dtype == bool
@@ -167,7 +173,7 @@ def _to_numbers(value: Any) -> Any:
 
 def _convert_each(name: str, column: Any, rows: Sequence[int] | None) -> Examples:
     """Converts a column's examples separately."""
-    if hasattr(column, "to_pylist"):  # Arrow
+    if hasattr(column, "to_pylist"):  # The column is one of Arrow.
         column = column.to_pylist()
     elif hasattr(column, "columns") or hasattr(column, "to_numpy"):
         column = column.to_numpy()
@@ -184,6 +190,7 @@ def _convert_each(name: str, column: Any, rows: Sequence[int] | None) -> Example
 
 
 def _explain_value(place: str, value: Any) -> str:
+    """Returns the error message for a value that is no array of numbers."""
     advice = "convert it to a NumPy array of numbers with one shape"
     if value is None or type(value).__name__ in ("NAType", "NaTType"):
         advice = "fill in the missing values, or drop their examples"
@@ -210,7 +217,9 @@ def _stack(name: str, examples: Examples) -> Any:
 
 
 def _pad(name: str, examples: Examples, length: int) -> Padded:
-    # An empty list has neither a type nor further dims.
+    """Pads sequences with zeros to `length`, and refuses longer ones."""
+    # Empty sequences are not consulted, since an empty list shows neither a type nor
+    # further dims.
     filled = [(row, array) for row, array in examples if array.size] or examples
     first_row, first = filled[0]
     for row, array in filled:

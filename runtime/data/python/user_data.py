@@ -156,7 +156,8 @@ def dataset(
     if count_examples(sample) == rows.count:
         classes = classes or _count_classes(sample)
     train_rows, held_out_rows = split_held_out(rows.count, fraction)
-    # For a map-style dataset, this only shuffles the numbers of the rows.
+    # A map-style dataset has no arrays here, so `shuffled` only supplies its row
+    # numbers.
     arrays = rows.arrays or {}
     shuffled = ArrayDataset(
         arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint, dtypes
@@ -247,10 +248,11 @@ def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
 
 
 def _loses_whole_numbers(array: Any, rounded: Any) -> bool:
+    """Returns whether float32 has rounded a column that holds only whole numbers."""
     # Up to 2^24, float32 has every integer.
     if not array.size or not max(rounded.max(), -rounded.min()) >= 2**24:
         return False
-    # Each column on its own, since a table may have become this matrix.
+    # Each column is judged separately, since the matrix may come from a data frame.
     is_whole = (array == np.round(array)).all(axis=0)
     return bool((is_whole & (array != rounded).any(axis=0)).any())
 
@@ -302,7 +304,11 @@ def _check_held_out(batch: Batch, training: Batch) -> Batch:
 
 
 def _select_repeatable(rows: Rows) -> Batch:
-    """Returns what identifies a map-style dataset, leaving out what is random."""
+    """Returns arrays that identify a map-style dataset: a sample, and its length.
+
+    The sample is read twice. An array that differs between the two, as after a random
+    augmentation, is left out with a warning.
+    """
     numbers = make_permutation(0, 2, rows.count)[:NUM_HASHED_EXAMPLES]
     first, second = rows.read(numbers), rows.read(numbers)
     varying = [
@@ -351,7 +357,8 @@ def infer_batch_shapes(batch: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStru
         >>> infer_batch_shapes({"x": np.ones((4, 2))})["x"].shape
         (4, 2)
     """
-    # JAX's arrays and types have no values, or none in this process.
+    # JAX's arrays and shapes are not converted, since they may have no values in this
+    # process.
     jax_types = jax.Array, jax.ShapeDtypeStruct, jax.core.ShapedArray
     arrays = {
         name: x if isinstance(x, jax_types) else convert_columns({name: x}, {})[name]

@@ -1,4 +1,4 @@
-"""The datasets that `diamond.dataset` returns.
+"""Defines the datasets that `diamond.dataset` returns.
 
 A `UserDataset` shows batches as the user's tree. The run itself reads the flat dataset
 inside it, which `flatten_dataset` returns.
@@ -81,7 +81,8 @@ class UserDataset(OldDatasetNames):
         flat: The same data with batches as flat dicts.
         template: The user's tree, with the name of each array in its place.
         source_dtypes: The type that each array had, before any narrowing to 32 bits.
-        to_rows: Returns the examples by number, if a `FunctionDataset` has any.
+        to_rows: For a map-style dataset, a function that returns it as an
+            `ArrayDataset`, whose rows can be dealt to sites or sampled.
     """
 
     flat: ArrayDataset | FunctionDataset | SiteDataset
@@ -148,7 +149,8 @@ def flatten_dataset(
         return data, {name: name for name in data.example_shapes()}
     flat, dtypes = data.flat, choose_dtypes(data.source_dtypes, precision)
     if rules.widens_integers:
-        if data.num_examples is not None:  # Only a function's arrays kept their types.
+        # The first release widened the types of all data but the batches of a function.
+        if data.num_examples is not None:
             wide = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
             for name in dtypes:
                 if dtypes[name].itemsize < wide[name].itemsize:

@@ -28,10 +28,12 @@ from diamond.runtime.data.python.user_arrays import Forms, convert_columns
 from diamond.runtime.data.sampling import Integers, make_permutation
 from diamond.runtime.failures import DataError
 
-# How much of a map-style dataset is read before training, to find faults early.
+# At most this much of a map-style dataset is read before training, to find faults
+# early.
 MAX_SCANNED_EXAMPLES = 20_000
 MAX_SCANNED_BYTES = 64 * 2**20
-CHUNK_EXAMPLES = 256  # read at a time, where only one of their arrays is kept
+# This many examples are read at a time when only one of their arrays is kept.
+CHUNK_EXAMPLES = 256
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,15 +64,22 @@ class _Column:
 
 
 class _MapDataset(ArrayDataset):
+    """An `ArrayDataset` whose arrays are read on demand from a map-style dataset."""
+
     def _read(self, rows: Integers) -> Batch:
-        # In one call, since an image and its mask may share a random transformation.
+        # All arrays are read in one call, since an image and its mask may share a
+        # random transformation.
         column = next(x for x in self.arrays.values() if isinstance(x, _Column))
         items = column.read(rows).items()
         return {n: cast_array(x, f"`{n}`", self.dtypes[n]) for n, x in items}
 
 
 def index_rows(data: ArrayDataset, rows: Rows, held_out: Batch) -> ArrayDataset:
-    """Returns `data` with all of `rows` as its arrays, followed by `held_out`."""
+    """Returns an `ArrayDataset` that can read any of the user's examples by number.
+
+    The held-out examples are numbered after all of `rows`. The batch size, the seed and
+    the training rows are those of `data`.
+    """
 
     def read(numbers: Integers) -> Batch:
         own, rest = numbers[numbers < rows.count], numbers[numbers >= rows.count]
@@ -84,7 +93,9 @@ def index_rows(data: ArrayDataset, rows: Rows, held_out: Batch) -> ArrayDataset:
     arrays: dict[str, Any] = {name: _Column(read, name) for name in held_out}
     if is_loaded := bool(rows.arrays or (len(arrays) == 1 and "y" in arrays)):
         arrays = read(numbers)
-    elif "y" in arrays and held_out["y"].ndim <= 2:  # It may have the classes.
+    elif "y" in arrays and held_out["y"].ndim <= 2:
+        # The targets are loaded whole, since they may be classes that a partition
+        # needs.
         arrays["y"] = arrays["y"][numbers]
     cls = ArrayDataset if is_loaded else _MapDataset
     fields = data.batch_size, data.seed, data.num_classes, data.fingerprint, data.dtypes
@@ -94,7 +105,8 @@ def index_rows(data: ArrayDataset, rows: Rows, held_out: Batch) -> ArrayDataset:
 def is_map_style(source: Any, *, is_list_of_rows: bool = False) -> bool:
     """Returns whether `source[i]` is an example, rather than a part of a batch."""
     if isinstance(source, list) and not is_list_of_rows:
-        # `[x, y]` is a batch.
+        # A short list of long arrays with one length, such as `[x, y]`, holds the parts
+        # of a batch.
         lengths = {getattr(part, "shape", ())[:1] for part in source[: MAX_GROUP + 1]}
         return not (len(source) <= MAX_GROUP and len(lengths) == 1) or (
             min(lengths) <= (MAX_GROUP,)
@@ -113,7 +125,8 @@ def find_template(source: Any, subject: str) -> Template:
     if is_map_style(source):
         if not len(source):
             raise ValueError(f"{subject} has no examples")
-        if len(source) == sys.maxsize:  # Grain's length of an endless dataset
+        # Grain reports this length for an endless dataset.
+        if len(source) == sys.maxsize:
             raise ValueError(f"{subject} is endless: leave repeating it to Diamond")
         example = source[0]
         if type(example) is list and not any(hasattr(x, "shape") for x in example):
@@ -166,7 +179,7 @@ def open_rows(source: Any, template: Template, forms: Forms, subject: str) -> Ro
         numbers = rows.tolist()  # Not every library takes NumPy's integers.
         examples = _fetch(source, numbers, subject)
         for number, example in zip(numbers, examples, strict=True):
-            if example is None:  # as after Grain's `filter`
+            if example is None:  # Grain's `filter` leaves None in place of an example.
                 raise ValueError(
                     f"example {number} of {subject} is None: select the examples by "
                     "their numbers instead of filtering them"
@@ -183,7 +196,8 @@ def open_rows(source: Any, template: Template, forms: Forms, subject: str) -> Ro
 
 def _fetch(source: Any, numbers: list[int], subject: str) -> list[Any]:
     # Hugging Face reads several rows at once much faster than one by one.
-    with contextlib.suppress(Exception):  # One by one, an error names its row.
+    # After a failure the rows are read one by one, so that the error names its row.
+    with contextlib.suppress(Exception):
         examples = source.__getitems__(numbers)
         if isinstance(examples, list) and len(examples) == len(numbers):
             return examples
@@ -204,5 +218,6 @@ def scan_rows(rows: Rows) -> Batch:
     order = make_permutation(0, 1, rows.count)[:MAX_SCANNED_EXAMPLES]
     first = rows.read(order[:1])
     example_bytes = max(1, sum(array.nbytes for array in first.values()))
-    # In one call, so that an error about varying shapes knows the longest example.
+    # The sample is read in one call, so that an error about varying shapes can name the
+    # longest example.
     return rows.read(np.sort(order[: max(2, MAX_SCANNED_BYTES // example_bytes)]))

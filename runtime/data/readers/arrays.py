@@ -44,11 +44,13 @@ from diamond.runtime.failures import DataError, as_data_error
 
 Array = NDArray[Any]
 Rows = Array | BlockRows
-# Rows per chunk when scanning for NaN, which bounds the size of the float32 copy.
+# The search for NaN takes this many rows at a time, which bounds the size of the
+# float32 copy.
 SCAN_ROWS = 4096
 # Inputs of a larger magnitude look unnormalized, so their range is logged.
 MAX_NORMALIZED_VALUE = 10
-BOOLEAN_INPUTS = "boolean_inputs"  # Key in a run's preprocessing.
+# This key in a run's preprocessing records that the inputs are booleans.
+BOOLEAN_INPUTS = "boolean_inputs"
 READ_ERRORS = (
     OSError,
     ValueError,
@@ -101,7 +103,7 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
         inputs, targets = prepare(config.file, *array_per_file)
     else:
         inputs, targets = prepare(config.file, *_read_npz(root, config.file, config))
-        array_per_file = [inputs]  # both arrays carry the archive's digest
+        array_per_file = [inputs]  # Both arrays carry the archive's digest.
     num_rows = len(inputs.rows)
 
     if isinstance(config.held_out, str):
@@ -132,7 +134,8 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
                 "`binary_cross_entropy` needs targets of 0 and 1"
             )
     fingerprint = _make_fingerprint(array_per_file, root)
-    # As integers, booleans would mean something else to a model: `~1` is true.
+    # Booleans keep their type, since a model's `~x` means something else for an
+    # integer: `~1` is not 0.
     dtypes = {}
     if inputs.rows.dtype == bool and options.rules.widens_integers:
         old_formats.warn(log, f"the booleans of {inputs.name} are integers")
@@ -173,7 +176,8 @@ def _make_fingerprint(array_per_file: list[NamedArray], root: Path) -> Fingerpri
         key = make_digest_key(array.path, root)
         digests[key] = array.digest
         if isinstance(array.rows, BlockRows):
-            # Too large to hash up front, so processes compare a few blocks instead.
+            # The file is too large to hash up front, so processes compare a few blocks
+            # instead.
             files[key] = array.rows.file
             for start, checksum in array.rows.file.probe().items():
                 checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
@@ -222,7 +226,9 @@ def _read_npz(root: Path, name: str, config: Arrays) -> tuple[Any, ...]:
 
         try:
             mask = archive.get(MASK)
-        except ValueError:  # It is pickled, which matters only to a model that uses it.
+        except ValueError:
+            # The mask is pickled. An empty one stands in, which is an error only for a
+            # model that uses it.
             mask = np.empty(0)
         return read(config.inputs), read(config.targets), mask
 
@@ -265,14 +271,14 @@ def _check_numbers(name: str, array: Rows) -> None:
             )
     if array.dtype.kind != "f" or isinstance(array, BlockRows):
         return
-    # Reject values that are NaN or infinite, or that overflow float32.
+    # A value is refused if it is NaN or infinite, or overflows float32.
     for start in range(0, len(array), SCAN_ROWS):
         rows = array[start : start + SCAN_ROWS]
         with np.errstate(over="ignore"):
             is_finite = np.isfinite(np.asarray(rows, np.float32))
         if not is_finite.all():
             index = np.unravel_index(np.argmin(is_finite), rows.shape)
-            # Report the stored value, which may be finite in float64.
+            # The message shows the stored value, which may be finite in float64.
             raise DataError(
                 f"{name} contains {rows[index]} in row {start + index[0]}, which is "
                 "not finite in fp32"
@@ -314,7 +320,8 @@ def _count_classes(file: str, loss: Loss, inputs: Rows, targets: Rows) -> int | 
     lowest, highest = map(int, _find_range(targets, ignore))
     may_be_numbers = not are_integers or isinstance(loss, PluginLoss)
     if may_be_numbers and not are_tokens and not 0 <= lowest <= highest < len(targets):
-        # Implausible as classes, so presumably targets of a user-defined loss.
+        # The targets are implausible as classes, so they are presumably meant for a
+        # user-defined loss.
         return None
     if are_tokens:
         # The vocabulary must also cover tokens that occur only in the inputs.

@@ -26,7 +26,7 @@ from diamond.runtime.system.notes import as_warning
 # Opening a corpus holds its files, their concatenation and its split at the same time.
 NUM_COPIES = 3
 CHUNK_BYTES = 2**20
-HEAD_BYTES = 2**13  # searched for signatures and NUL bytes
+HEAD_BYTES = 2**13  # This many first bytes are searched for signatures and NUL bytes.
 DECOMPRESSORS: dict[bytes, Callable[[Path], Any]] = {
     rb"\x1f\x8b\x08": gzip.open,
     rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.open,
@@ -37,7 +37,7 @@ ENCODINGS = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
 }
-# Formats that people keep text in, but whose bytes are not that text.
+# People keep text in these formats, but their bytes are not that text.
 CONTAINERS = {
     rb"PAR1\x15": "a Parquet file",
     rb"ARROW1\x00|\xff{4}..\x00\x00\x10\x00": "an Arrow file",
@@ -66,7 +66,8 @@ class EncodedCorpus(NamedTuple):
         vocab_size: Vocabulary size, including added tokens.
         separator: ID of the token that follows each document, or None.
         tokenizer_json: Contents of any `tokenizer.json`, to be saved for inference.
-        first_split: Index of the first document with a separator amid its text.
+        first_split: The index of the first document that has the separator in the
+            middle of its text, or None.
     """
 
     tokens: Tokens
@@ -159,7 +160,8 @@ def _find_problem(data: bytearray, path: Path) -> str | None:
     if data.find(b"\0", 0, HEAD_BYTES) >= 0:
         return f"{path} has NUL bytes, so it is binary or UTF-16, not UTF-8 text"
     start = 0
-    while start < len(data):  # in chunks, since a `str` may be 4 times as large
+    # The bytes are decoded in chunks, since a `str` may be 4 times as large.
+    while start < len(data):
         stop = start + CHUNK_BYTES
         try:
             start += codecs.utf_8_decode(data[start:stop], None, stop >= len(data))[1]

@@ -39,7 +39,7 @@ def open_digits(config: Digits, seed: int) -> ArrayDataset:
     # Stored intensities range from 0 to 16.
     images = table[:, :-1].reshape(-1, 8, 8, 1) / 16
     labels = table[:, -1].astype(np.int32)
-    # Stratified split: the same fraction of every class is held out.
+    # The split is stratified, so the same fraction of every class is held out.
     is_held_out = np.zeros(len(labels), bool)
     for label in range(NUM_CLASSES):
         rows = np.flatnonzero(labels == label)
@@ -60,6 +60,6 @@ def open_digits(config: Digits, seed: int) -> ArrayDataset:
 @functools.cache
 def _read_table() -> np.ndarray:
     """Returns one row per image: 64 pixels followed by the label."""
-    # Locate the file directly, because importing scikit-learn takes about a second.
+    # The file is located directly, because importing scikit-learn takes about a second.
     path = distribution("scikit-learn").locate_file(CSV_PATH)
     return np.loadtxt(str(path), delimiter=",", dtype=np.float32)

@@ -14,9 +14,10 @@ from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.paths import find_files, is_hidden
 from diamond.runtime.failures import DataError
 
-# Formats that Pillow can write or identify, but not decode.
+# Pillow can write or identify these formats, but cannot decode them.
 UNREADABLE_FORMATS = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
-# Names of splits, also as in `seg_train`, `training_set` and `val2017`.
+# This pattern finds the name of a split, also within `seg_train`, `training_set` or
+# `val2017`.
 _SPLIT = r"(?i)(?:.*[\W_])?(?:{})(?:set|data)?(?:[\W_\d].*)?"
 TRAINING_SPLIT = re.compile(_SPLIT.format("train|training"))
 HELD_OUT_SPLIT = re.compile(
@@ -74,14 +75,17 @@ def _refuse_splits(directory: str, names: Sequence[str], *, is_nested: bool) -> 
     """Raises if subdirectories such as `train` and `val` would become classes."""
     training = [name for name in names if TRAINING_SPLIT.fullmatch(name)]
     held_out = [name for name in names if HELD_OUT_SPLIT.fullmatch(name)]
-    # Among other classes, a `train` without a `val` is a vehicle.
+    # A directory `train` among other classes, and without a `val`, probably shows
+    # railway trains.
     if not training or not (held_out or (is_nested and len(names) == 1)):
         return
     # A few such names among many, as `bullet_train` and `test_tube`, are classes too.
     if not is_nested and 2 * len({*training, *held_out}) <= len(names):
         return
     settings = f'`files = "{Path(directory, training[0])}"`'
-    if held_out:  # In order of name, `val` comes after `test`, which may lack labels.
+    # The last name is suggested, since `val` sorts after `test`, whose images may lack
+    # labels.
+    if held_out:
         settings += f' and `held_out = "{Path(directory, held_out[-1])}"`'
     raise DataError(
         f"`{Path(directory, training[0])}` looks like a split of the data, but would "
@@ -100,8 +104,8 @@ def select_images(
         >>> select_images([Path(name) for name in names], Path("a"))
         [PosixPath('a/d.PNG')]
     """
-    # Filter by extension rather than content, so that a corrupt image raises an error
-    # later instead of being silently skipped.
+    # Files are chosen by their extension, so that a corrupt image raises an error later
+    # instead of being silently skipped.
     formats = Image.registered_extensions()
     suffixes = {ext for ext, name in formats.items() if name not in UNREADABLE_FORMATS}
     hides = old_formats.is_hidden if rules.reads_raw_images else is_hidden

@@ -1,4 +1,4 @@
-"""Image classification data, stored as one subdirectory per class.
+"""Reads images for classification, stored as one subdirectory per class.
 
 On first use, all images are decoded, resized and written to one `.npy` file in the
 `.diamond` cache directory. An interrupted conversion resumes after the last complete
@@ -56,13 +56,15 @@ from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 
-# Part of the cache key. Raise it whenever `decode_image` changes its pixels.
+# This number is part of the cache's key, and must be raised whenever `decode_image`
+# changes its pixels.
 DECODER_VERSION = 3
-# Images submitted to the decoding threads at a time, which bounds memory use.
+# The decoding threads get this many images at a time, which bounds memory use.
 DECODE_BATCH_SIZE = 256
-# Images whose size and depth are inspected at startup.
+# The size and the bit depth of this many images are inspected at startup.
 MAX_PROBES = 100
-# First random stream for augmentation. Lower streams are used for shuffling.
+# Augmentation uses the random streams from this one on. Lower streams are used for
+# shuffling.
 AUGMENT_STREAM = 1 << 61
 
 
@@ -78,7 +80,7 @@ class ImageDataset(ArrayDataset):
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the augmented slice `rows` of the batch for a zero-based step."""
-        # Sample bits for the global batch and then slice them, so that the result does
+        # Bits are drawn for the global batch and then sliced, so that the result does
         # not depend on how rows are split among processes.
         shape = (self.batch_size, len(self.augment), 2)
         bits = draw_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape))
@@ -121,7 +123,9 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
     else:
         train_rows, held_out_rows = split_held_out(len(paths), config.held_out)
     class_names, labels = np.unique(class_of_image, return_inverse=True)
-    if options.partition != Files():  # Only all such sites together number the classes.
+    # Sites with files of their own log the classes later, once they have numbered them
+    # together.
+    if options.partition != Files():
         log(format_classes(class_names.tolist()))
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
@@ -176,7 +180,10 @@ def _check_held_out(
 def _probe_images(
     paths: Sequence[Path], framing: Framing, options: ReadOptions
 ) -> np.dtype[Any]:
-    """Inspects a sample, notes upscaling, and returns the cache's dtype."""
+    """Returns the type for the cached pixels: 16 bits if a sampled image needs them.
+
+    It also logs a note if an image of the sample will be scaled up.
+    """
     new_height, new_width = framing.size
     deep, notices = [], []
     sample = paths[:: len(paths) // MAX_PROBES + 1]
@@ -189,7 +196,7 @@ def _probe_images(
                 if not is_raw and find_white(image, path) != MAX_8_BITS:
                     deep.append(path)
         except READ_ERRORS:
-            continue  # reported when the image is decoded
+            continue  # The error is reported when the image is decoded.
         if height < new_height or width < new_width:
             notices.append(
                 f"images are upscaled to `size`, {new_height} x {new_width}: "
@@ -197,7 +204,8 @@ def _probe_images(
             )
     if notices:
         options.log(notices[0])
-    # Without that image, any deep ones outside the sample would lose their shades.
+    # If one image decided on 16 bits, removing it would round all such images outside
+    # the sample to 8. Differential privacy cannot hide so large an effect.
     if options.is_private and len(deep) == 1 and len(sample) < len(paths):
         raise DataError(
             f"{deep[0]} alone of a sample has more than 8 bits, so it would decide the "
@@ -220,12 +228,14 @@ def _decode_cached(
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
         make_cache_dir(root)
-        # Other processes wait. NFS shows their images only to a file opened afterwards.
+        # Other processes wait for this claim. The file is opened only afterwards, since
+        # NFS would otherwise not show what they have written.
         with files.hold_claim(path.parent, key):
             flags = os.O_RDWR | os.O_CREAT
             descriptor = files.open_regular(path.parent, path.name, flags)
             with os.fdopen(descriptor, "r+b") as file:
-                files.try_flock(descriptor)  # outlasts the claim of a stopped process
+                # A claim expires if its process is suspended, but this lock does not.
+                files.try_flock(descriptor)
                 _append_missing_images(file, paths, framing, dtype, options)
     array = np.lib.format.open_memmap(path, mode="r")
     # The memory map is not kept: truncating a mapped file would kill the process.
@@ -247,7 +257,7 @@ def _append_missing_images(
         header, {"descr": dtype.str, "fortran_order": False, "shape": shape}
     )
     header_bytes, image_bytes = header.tell(), math.prod(shape[1:]) * dtype.itemsize
-    # Round down, so that a partially written image is decoded again.
+    # The count is rounded down, so that a partially written image is decoded again.
     num_written = max(0, file.seek(0, os.SEEK_END) - header_bytes) // image_bytes
     if not num_written:
         file.seek(0)

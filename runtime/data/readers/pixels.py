@@ -1,7 +1,7 @@
 """Decodes an image file of any of Pillow's modes to RGB pixels of 8 or 16 bits.
 
-`Image.convert("RGB")` alone would clip deep images at 255 and show whatever colour is
-stored under transparent pixels.
+`Image.convert("RGB")` alone would clip images of more than 8 bits at 255, and show
+whatever colour is stored under transparent pixels.
 """
 
 from pathlib import Path
@@ -18,7 +18,8 @@ CHANNELS = 3
 READ_ERRORS = (OSError, ValueError, SyntaxError, EOFError, Image.DecompressionBombError)
 MAX_8_BITS, MAX_16_BITS = 2**8 - 1, 2**16 - 1
 MAX_SCALED_PIXELS = 2**27
-# TIFF tags. A photometric interpretation of 0 means that the value 0 is white.
+# These are the numbers of two TIFF tags. A photometric interpretation of 0 means that
+# the value 0 is white.
 BITS_PER_SAMPLE, PHOTOMETRIC = 258, 262
 
 Pixels = NDArray[np.uint8 | np.uint16]
@@ -29,7 +30,7 @@ def decode_image(path: Path, framing: Framing) -> Pixels:
 
     Args:
         path: Image file in any format that Pillow reads. Only its first frame is used.
-        framing: The size of the result, and the way to it.
+        framing: How the image is resized and cropped.
 
     Returns:
         An array `[height, width, channels]`, in which the dtype's maximum is white.
@@ -68,6 +69,7 @@ def _open_image(path: Path) -> Image.Image:
 
 
 def _frame(image: Image.Image, framing: Framing) -> NDArray[Any]:
+    """Resizes an image, and cuts `framing.size` out of its centre."""
     (height, width), scaled = framing.size, framing.resize or framing.size
     if isinstance(scaled, int):  # Pillow's sizes are (width, height).
         scaled = tuple(scaled * side // min(image.size) for side in image.size[::-1])

@@ -1,4 +1,4 @@
-"""Text datasets for next-token prediction.
+"""Reads text for next-token prediction.
 
 The corpus is held in memory as one token array, either raw bytes or the output of a
 Hugging Face tokenizer. Training batches are windows at random offsets, sampled with
@@ -41,13 +41,13 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.system.notes import as_warning
 
 BYTE_VOCAB_SIZE = 256
-# Bytes in the default corpus, small enough to load without noticeable delay.
+# The default corpus has this many bytes, few enough to load without noticeable delay.
 DEFAULT_CORPUS_BYTES = 8 * 2**20
 # Text is held out in chunks of this many tokens from across the corpus, because its end
 # may not be representative. Small corpora use smaller chunks, of at least one window.
 CHUNK_TOKENS = 16 * 2**10
 MIN_CHUNKS = 64
-# Number of evaluation windows, enough to estimate the loss to about 1%.
+# This many evaluation windows suffice to estimate the loss to about 1%.
 MAX_HELD_OUT_WINDOWS = 512
 SKIPPED_DIRS = ("site-packages", "dist-packages", "test", "tests")
 
@@ -101,7 +101,10 @@ class TextDataset(OldDatasetNames):
         return {"x": shape, "y": shape}
 
     def to_rows(self) -> ArrayDataset:
-        """Returns disjoint windows, which sites can be dealt and a policy can count."""
+        """Returns the text as disjoint windows, one in each row.
+
+        Unlike windows at random offsets, rows can be dealt to sites and counted.
+        """
         text, count, held_out = self.train_text, self.num_examples, self.held_out()
         arrays = {}
         for shift, name in enumerate("xy"):
@@ -152,8 +155,8 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
             make_digest_key(path, root): f"{zlib.crc32(text.data):08x}"
             for path, text in zip(paths, texts, strict=True)
         }
-    # Hash the concatenated text, so that renaming or re-splitting files does not by
-    # itself prevent a resume.
+    # The hash covers the concatenated text, so that renaming or re-splitting files does
+    # not by itself prevent a resume.
     digest = hashlib.sha256()
     for text in texts:
         digest.update(text.data)
@@ -161,7 +164,7 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
         corpus = EncodedCorpus(np.concatenate(texts), BYTE_VOCAB_SIZE)
         unit, saved = "bytes", {}
     else:
-        # Imported lazily, because `tokenizers` is an optional dependency.
+        # The import is late, because `tokenizers` is an optional dependency.
         from diamond.runtime.data.readers.tokens import encode_documents
 
         corpus = encode_documents(texts, config.tokenizer, config.separator, root, log)
@@ -192,7 +195,13 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
 
 
 def _may_cut_attention(fact: str, is_raw: bool, log: LogFn) -> bool:
-    """The model sees only tokens, so it cannot tell such a one from a file's end."""
+    """Warns of a separator inside a file, and returns whether to mask attention.
+
+    Attention is normally cut at each separator, so that documents do not see each
+    other. The model cannot tell a separator inside a file from one at its end, so
+    attention is then not cut at all. Only a run from the first release (`is_raw`) keeps
+    cutting it.
+    """
     if is_raw:
         old_formats.warn(log, f"attention is cut where the separator {fact}")
         return True

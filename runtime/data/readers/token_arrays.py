@@ -1,6 +1,9 @@
 """Gives `labels` and `attention_mask` the meaning that they have in `transformers`.
 
-There a label stands at its token's position. A target here is the token that follows.
+In Hugging Face's `transformers`, the labels of a language model are a copy of the
+inputs, and the model shifts them by one position. Diamond's targets are already the
+next tokens, so such labels are shifted when they are read. Diamond's models also take
+no mask, so padding is moved or marked instead.
 """
 
 from typing import Any
@@ -23,7 +26,10 @@ IGNORE = "`loss = cross_entropy(ignore = -100)`"
 def align_tokens(
     x: Any, y: Any, mask: Any, name: str, options: ReadOptions
 ) -> tuple[Any, Any]:
-    """Returns inputs that need no mask, and their targets, which are called `name`."""
+    """Returns the inputs `x` and targets `y` in the form that Diamond's models take.
+
+    `name` is the name of the targets' array, since only `labels` are ever shifted.
+    """
     model, loss, log = options.model, options.loss, options.log
     has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
     # A user's loss may shift and mask in its own way.
@@ -33,7 +39,8 @@ def align_tokens(
             log(as_warning(f"the model does not get `{MASK}`: use `diamond.dataset`"))
         return x, y
     if mask is not None and mask.shape == (len(x), x.shape[1] + 1):
-        mask = mask[:, :-1]  # It is that of the tokens before the user shifted them.
+        # The mask belongs to the tokens as they were before the user shifted them.
+        mask = mask[:, :-1]
     if mask is not None and (mask.shape != x.shape or not np.isin(mask, (0, 1)).all()):
         raise DataError(f"`{MASK}` must have a 0 or a 1 for each token of the inputs")
     if x.shape != y.shape:  # An imported classifier takes -1 for padding.
@@ -59,14 +66,19 @@ def align_tokens(
 def _needs_shift(
     x: Any, y: Any, name: str, ignore: int | None, log: LogFn, is_private: bool
 ) -> bool:
-    """Tells by the values, since some users have shifted their `labels` themselves."""
+    """Returns whether the targets are `labels` that still have to be shifted.
+
+    The values decide, since some users have shifted their `labels` themselves.
+    """
     is_lazy = isinstance(y, BlockRows)
     if is_lazy or isinstance(x, BlockRows):
         x, y = (array[np.arange(min(len(x), 256))] for array in (x, y))
     counts = (y >= 0) & (y != ignore)
     same, following = counts & (y == x), (counts & (y == np.roll(x, -1, 1)))[:, :-1]
     are_inputs = same.sum() > counts.sum() / 2 and same[:, :-1].sum() > following.sum()
-    # An end token may replace padding. Other changes are what the model is to learn.
+    # Labels may differ from the inputs by one token value, such as an end token in
+    # place of padding. More differences mean that the model is to learn them, as in
+    # masked language modelling.
     if name != LABELS or not are_inputs or len(np.unique(y[counts & ~same])) > 1:
         if is_private and name == LABELS and _is_close_call(y, counts, same, following):
             raise DataError(

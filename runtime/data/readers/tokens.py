@@ -27,9 +27,11 @@ from diamond.runtime.data.readers.corpus import Bytes, EncodedCorpus, Tokens
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 
-PART_BYTES = 32 * 2**20  # bytes of text per cache file
-PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
-MAX_BLANK_TOKENS = 64  # Longer pieces count as text without being decoded.
+PART_BYTES = 32 * 2**20  # Each cache file covers this many bytes of text.
+PIECE_BYTES = 2**16  # The tokenizer gets strings of at most this many bytes.
+# A longer stretch between separators is taken to be more than white space, without
+# being decoded.
+MAX_BLANK_TOKENS = 64
 
 
 def encode_documents(
@@ -128,12 +130,14 @@ def _encode_cached(
     tokenizer: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
 ) -> Tokens:
     """Loads tokens from `path`, or encodes `text` and stores them there."""
-    with contextlib.suppress(OSError, ValueError, EOFError):  # missing or corrupt
+    # The cached file may be missing or corrupt.
+    with contextlib.suppress(OSError, ValueError, EOFError):
         # The size limit allows one 4-byte token per byte of text, plus the header.
         data = files.read_regular(path.parent, path.name, 4 * PART_BYTES + 2**10)
         cached_tokens: Tokens = np.load(io.BytesIO(data))
         return cached_tokens
-    if len(text) >= PIECE_BYTES:  # avoids one log line per small file
+    # Small files are not logged, since there may be thousands.
+    if len(text) >= PIECE_BYTES:
         log(f"encoding {len(text) / 1e6:.1f} MB of text (first run only)")
     pieces = list(_split_at_lines(text))
     encodings = tokenizer.encode_batch(pieces, add_special_tokens=False)
@@ -153,7 +157,7 @@ def _align_to_character(text: bytes | Bytes, offset: int) -> int:
     for start in range(offset, offset - 4, -1):
         if not 0 < start < len(text) or text[start] & 0xC0 != 0x80:
             return start
-    return offset  # invalid UTF-8
+    return offset  # The text is not valid UTF-8.
 
 
 def _split_into_parts(document: Bytes) -> Iterator[bytes]:

@@ -61,8 +61,10 @@ class SiteDataset:
         fingerprint: Digests that identify the data of all sites.
         absent_sites: Sites whose files are unavailable and whose entry in `datasets` is
             a substitute. Such a dataset can be used for planning only.
-        summaries: What each local site tells the others, until they have been told.
-        min_rows: The fewest rows that the local policies allow behind a count.
+        summaries: The counts and shapes that each local site will tell the others
+            (`summaries.py`). They are dropped once the processes have exchanged them.
+        min_rows: The fewest rows that a count may cover if it is to leave a local site,
+            according to the sites' policies.
     """
 
     datasets: Mapping[int, Dataset]
@@ -99,7 +101,7 @@ class SiteDataset:
         rows_per_site = batch_size // len(self.counts)
         start, stop, _ = rows.indices(batch_size)
         batches = []
-        # Visit only the sites whose slice overlaps [start, stop).
+        # Only the sites whose slice overlaps [start, stop) are read.
         for site in range(start // rows_per_site, math.ceil(stop / rows_per_site)):
             offset = site * rows_per_site
             assert site in self.datasets, f"another process has the data of site {site}"

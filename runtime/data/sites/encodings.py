@@ -1,8 +1,10 @@
 """Makes sure that a number means the same class, token or column at all sites.
 
-Sites with separate files exchange a *scan*. That of a table has its statistics. That of
-images, text or a plugin's data is `[digests, class names]`: the digests must be equal,
-and the classes are united.
+Sites, the separate holders of data, exchange a *scan* of their files before training.
+This module handles the scans of images, text, chats and a plugin's data, and
+`tables/scans.py` those of tables. A scan here is `[digests, class names]`. The three
+digests cover the tokenizer, the separator of documents and the names of the columns,
+and must be equal at all sites. The classes of all sites are united and numbered anew.
 """
 
 import hashlib
@@ -31,7 +33,7 @@ from diamond.runtime.data.sites.partition import split_batch, to_rows
 from diamond.runtime.data.source import OpenSite, ScanFormat
 from diamond.runtime.failures import DataError
 
-_DIFFERENCES = (  # one for each digest
+_DIFFERENCES = (  # Each digest has a phrase for the error if it differs.
     "has another tokenizer than site {}: give all sites the same file, and for "
     "`chats` the same template",
     "differs from site {} in whether the `separator` occurs inside a file: set "
@@ -41,7 +43,11 @@ _DIFFERENCES = (  # one for each digest
 
 
 def has_scans(scheme: Scheme) -> bool:
-    """Returns whether the sites exchange scans. Arrays have nothing but numbers."""
+    """Returns whether the sites exchange scans before they open their data.
+
+    They do if each has files of its own, unless these are NumPy arrays, which have no
+    names or tokenizer to agree on.
+    """
     return has_private_files(scheme) and not isinstance(scheme.data, Arrays)
 
 
@@ -56,7 +62,10 @@ def scan_encoding(examples: Dataset) -> list[Any]:
 
 
 def check_encoding(scan: Any) -> None:
-    """Raises a `ValueError`, which quotes nothing, unless a value is such a scan."""
+    """Raises a `ValueError` unless another site's JSON is a scan of this kind.
+
+    The JSON is not trusted, so the message quotes nothing of it.
+    """
     match scan:
         case [[str(), str(), str()], list(names)] if {*map(type, names)} <= {str}:
             return
@@ -85,7 +94,10 @@ ENCODINGS = ScanFormat(check_encoding, compare_encodings)
 def agree(
     scheme: Scheme, sites: Mapping[int, Dataset], scans: Sequence[Any], is_whole: bool
 ) -> OpenSite:
-    """Returns a function that gives a local site the classes of all. See `Source`."""
+    """Returns a function that opens a local site with the classes of all sites.
+
+    `Source` in `data/source.py` describes the arguments.
+    """
 
     def open_site(site: int, log: LogFn) -> Dataset:
         rows = to_rows(sites[site])
@@ -112,7 +124,8 @@ def _adopt_encoding(
         )
     old, saved = data.fingerprint, dict(data.fingerprint.preprocessing)
     if own[1]:
-        log(format_classes([repr(name)[1:-1] for name in names]))  # They are untrusted.
+        # Other sites' class names are not trusted, so control characters are escaped.
+        log(format_classes([repr(name)[1:-1] for name in names]))
         for other, (_, classes) in known.items():
             if lacks := sorted({*names} - {*classes}):
                 log(f"site {other} has no images of {shorten(str(lacks)[1:-1], 60)}")
@@ -120,7 +133,8 @@ def _adopt_encoding(
         labels = np.take([numbers[x] for x in own[1]], np.asarray(data.arrays["y"]))
         arrays = {**data.arrays, "y": labels.astype(np.int32)}
         data = replace(data, arrays=arrays, num_classes=len(names))
-    # One digest for the site, since the name of a file may be that of a patient.
+    # The site gets a single digest without file names, since a file may be named after
+    # a patient.
     key = f"{CONTENTS_KEY} of site {site}"
     digests = {key: _digest([old.digests, names])}
     files = {f"{name} of site {site}": file for name, file in old.files.items()}

@@ -1,4 +1,9 @@
-"""The flow of rows: how many each site read, left out and used."""
+"""Counts the *flow* of a table's rows: how many each site read, left out and used.
+
+A clinical study reports these numbers in its flow diagram. A row that was read is
+either filtered out by the scheme's conditions, left out as incomplete, held out, or
+used for training. The counts leave the site, so its policy may withhold small ones.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -9,7 +14,8 @@ from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
-FLOW = "flow"  # key in `inputs.json`, and in a site's summary
+# The flow has this key in a run's `inputs.json`, and in a site's summary.
+FLOW = "flow"
 KEYS = "site", "read", "filtered_out", "incomplete", "held_out", "used", "events"
 # A count is None if it is withheld or has no meaning. The site is None for rows that
 # were left out before a table was dealt to the sites.
@@ -22,13 +28,19 @@ def make_flow(
     events: Iterable[Any],
     is_withheld: Callable[[int], bool],
 ) -> Flow:
-    """Adds up a site's rows, and each row's number of events, which come in chunks."""
+    """Returns a site's flow, without the counts that `is_withheld` keeps back.
+
+    `counts` has the number of rows under each key of a flow. `events` yields arrays
+    with each training row's number of events, and nothing for a model without events.
+    """
     flow: Flow = {key: counts.get(key, 0) for key in KEYS}
     flow |= {"site": site, "read": sum(counts.values()), "events": None}
-    # A policy refuses too few rows of the other kinds.
+    # Only these two counts can be too small here, since a policy refuses to run with
+    # too few used or held-out rows.
     for key in ("filtered_out", "incomplete"):
         if is_withheld(counts.get(key, 0)):
-            flow[key] = flow["read"] = None  # It would follow from the total.
+            # The total is withheld too, since subtracting from it would give the count.
+            flow[key] = flow["read"] = None
     if sums := [(x.sum(), (x != 0).sum(), (x == 0).sum()) for x in events]:
         total, *rows = map(sum, zip(*sums, strict=True))
         flow["events"] = None if any(map(is_withheld, rows)) else round(total)

@@ -52,7 +52,7 @@ MAX_ATTEMPTS = 1000
 
 
 def to_rows(data: Dataset) -> ArrayDataset:
-    """Returns any data as numbered examples, which is the form that sites have."""
+    """Returns data as an `ArrayDataset`, whose rows can be counted and dealt out."""
     if isinstance(data, TextDataset | UserDataset) and data.to_rows:
         return data.to_rows()
     if isinstance(flat := getattr(data, "flat", data), ArrayDataset):
@@ -163,7 +163,7 @@ def _assign_rows(
 ) -> list[Integers]:
     """Returns each site's part of `rows`, given `fractions[group, site]`."""
     groups = group_of_row[rows]
-    splits = []  # indexed by [group][site]
+    splits = []  # The splits are indexed by [group][site].
     for group, site_fractions in enumerate(fractions):
         group_rows = rows[groups == group]
         # A fixed seed lets sites keep their examples when the run's seed changes.

@@ -1,7 +1,9 @@
-"""What a site tells the others of its examples, on a mesh or through a coordinator.
+"""Defines the *summary* that a site tells the others of its examples.
 
-A summary has counts and shapes, which decide the model's size. It comes from another
-organization, so it is checked like any untrusted input.
+A site is one holder of data. Its summary has counts and shapes, which decide the
+model's size. It goes either to the other processes of one JAX program, or to a
+coordinator that the sites connect to. It comes from another organization, so it is
+checked like any untrusted input.
 """
 
 import dataclasses
@@ -34,7 +36,7 @@ from diamond.runtime.data.sites.flow import FLOW, Flow, check_flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
-# Both bound what a site can make the others allocate.
+# These two limits bound the memory that a site can make the others allocate.
 MAX_CLASSES, MAX_EXAMPLE_VALUES = 2**22, 2**28
 _FILE_KEYS = "digests", "checksums"
 _NUMERIC_TYPES = ["bfloat16"]
@@ -44,20 +46,24 @@ _NUMERIC_TYPES += [np.dtype(code).name for code in "?bhiqBHIQefdg"]
 class SiteSummary(TypedDict):
     """A site's data as JSON. A coordinator stores it, so the keys cannot change."""
 
-    # `SiteCounts` of this site, or of all if they split one file. The classes are
-    # pairs, since JSON keys must be strings.
+    # The list has the `SiteCounts` of this site, or of all sites if they split one
+    # file. The counts by class are pairs, since JSON keys must be strings.
     counts: list[Any]
     classes: int | None
-    shapes: dict[str, Any]  # the type and shape of each array in a batch
-    flow: NotRequired[list[Flow]]  # of the sites in `counts`, if a table counts it
-    # Only the processes of a mesh compare their files.
+    shapes: dict[str, Any]  # Each array of a batch has its type and shape here.
+    # A table adds the flow of rows of the sites in `counts` (`flow.py`).
+    flow: NotRequired[list[Flow]]
+    # These two keys are sent only between the processes of one program, which compare
+    # their files.
     digests: NotRequired[dict[str, str]]
     checksums: NotRequired[dict[str, str]]
-    # Only a coordinator has to plan without any data.
+    # The remaining keys are sent only to a coordinator, which has to build the model
+    # without any data.
     template: NotRequired[Any]
     preprocessing: NotRequired[str]
     columns: NotRequired[dict[str, Any]]
-    hashed: NotRequired[int]  # the number of categorical columns of `clicks`
+    # This is the number of categorical columns that the model `clicks` hashes.
+    hashed: NotRequired[int]
 
 
 def list_local_sites(rank: int, num_processes: int, num_sites: int) -> range:
@@ -75,7 +81,10 @@ def shares_class_counts(scheme: Scheme) -> bool:
 def summarize(
     scheme: Scheme, data: Dataset, counts: Sequence[SiteCounts]
 ) -> SiteSummary:
-    """Returns the keys that every summary has, with only the counts that may leave."""
+    """Returns a summary without the keys that depend on who receives it.
+
+    The counts by class are included only if the loss needs them.
+    """
     is_shared = shares_class_counts(scheme)
     shapes = data.example_shapes().items()
     summary = SiteSummary(
@@ -96,7 +105,7 @@ def summarize(
 
 
 def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None:
-    """Raises a `ValueError`, which quotes nothing, unless `value` is a `SiteSummary`.
+    """Raises a `ValueError` unless `value` is a `SiteSummary`, without quoting it.
 
     Args:
         value: What a site has sent.
@@ -111,7 +120,9 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         if len(check_type(list, value["counts"])) not in (1, num_sites):
             raise ValueError("another number of sites")
         for num_train, num_held_out, by_class in value["counts"]:
-            # Only a function has no count, and a weight of 0 could not be normalized.
+            # Sites are weighted by their examples, so a count of 0 is refused. The
+            # exception is data from a Python function, which has no count and comes
+            # with a template.
             if not check_count(num_train) and value.get("template") is None:
                 raise ValueError("no training examples")
             check_count(num_held_out)
@@ -128,7 +139,8 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         for key in _FILE_KEYS:
             for name, digest in check_type(dict, value.get(key, {})).items():
                 check_type(str, digest)
-                # They are stored among a run's settings, and must not replace one.
+                # The digests are stored among a run's settings, so a site must not be
+                # able to overwrite a setting with one.
                 if not name.startswith(CONTENTS_KEY):
                     raise ValueError("a digest is not that of a file")
     except TypeError as error:
@@ -136,6 +148,7 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
 
 
 def _is_batch(dtype: Any, shape: Any) -> bool:
+    """Returns whether a type and a shape describe a numeric array of a sane size."""
     dims = [float(check_count(dim)) for dim in check_type(list, shape)]
     is_small = bool(dims) and max(*dims, math.prod(dims[1:])) <= MAX_EXAMPLE_VALUES
     return is_small and dtype in _NUMERIC_TYPES
@@ -151,7 +164,7 @@ def combine(summaries: Sequence[SiteSummary]) -> tuple[list[SiteCounts], int | N
 
 
 def combine_flows(summaries: Sequence[SiteSummary | None]) -> list[Flow]:
-    """Returns the flow of each site with files of its own that has told one."""
+    """Returns the flow of rows of each site whose summary has one."""
     told = (summary.get("flow") if summary else None for summary in summaries)
     return [flow[0] | {"site": site} for site, flow in enumerate(told) if flow]
 
@@ -172,7 +185,8 @@ def combine_local_sites(
         summary["digests"] = dict(data.fingerprint.digests)
         summary["checksums"] = dict(data.fingerprint.checksums)
     combined = _combine_sites(datasets, summaries)
-    # Only a table can have files that the scheme does not name.
+    # File names are hidden only for a table, since the keys of other data name no file
+    # beyond those in the scheme.
     for site, told in enumerate(summaries):
         if told and hides_file_names and isinstance(scheme.data, Table):
             told["digests"] = _number_files(told["digests"], scheme.data, site)
@@ -237,12 +251,17 @@ def coalesce(
 def _count_site(data: Dataset) -> SiteCounts:
     if isinstance(data, ArrayDataset):
         return count_examples(data, read_classes(data))
-    # Data that is not in memory, as a streamed table, was counted when it was opened.
+    # Data that is not in memory, such as a streamed table, was counted when it was
+    # opened.
     return cast(SiteCounts, cast(Any, data).counts)
 
 
 def _number_files(digests: dict[str, str], table: Table, site: int) -> dict[str, str]:
-    """Replaces the names that a wildcard has found, such as a patient's, by numbers."""
+    """Replaces file names by numbers in the keys of a site's digests.
+
+    A file that a wildcard has found may be named after a patient. A name that the
+    scheme itself spells out is known to all, and stays.
+    """
     patterns = (str(table.files), str(table.held_out))
     known = {f"{CONTENTS_KEY} of {each.replace(SITE, str(site))}" for each in patterns}
     return {

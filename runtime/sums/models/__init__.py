@@ -1,4 +1,6 @@
-"""The models that learn by sums and are no regressions, with one module for each.
+"""Holds the models that learn by sums and are no regressions, one in each module.
 
-`kmeans.py` is the shortest, and shows how a model keeps `sums/contract.py`.
+Start with `kmeans.py`, which shows how a model provides what `sums/contract.py` asks
+for. `describe.py` computes descriptive statistics, `kaplan_meier.py` survival curves,
+`components.py` principal components, and `factors.py` a matrix factorization.
 """

@@ -4,8 +4,8 @@ A site, which is one holder of data, sends no exact times. It counts its events 
 censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`.
 Each time of the grid is a bin, and so is each gap between two times, and all that
 follows the last. The numbers at risk at the times of the grid are thus exact, unless a
-site's policy makes it pool small counts (`bins.py`). Within a gap the order is unknown,
-so a censored row counts as half at risk, as in a life table.
+site's policy makes it pool small counts (`training/evaluation/bins.py`). Within a gap
+the order is unknown, so a censored row counts as half at risk, as in a life table.
 
 The log-rank test is stratified by site, so each site can use its exact times. For the
 test, a site sends the observed minus the expected events of each group, and their

@@ -1,7 +1,9 @@
 """Converts columns of text to numbers, times or names.
 
-Numbers and times are parsed in one *form*, such as a decimal comma. A value that does
-not fit the form becomes null, so callers compare with the text to find it.
+A *name* is a text that labels something, such as a category or a class. Numbers and
+times are parsed in one *form*, which is a way of writing them: with a decimal point or
+comma, and with the day or the month first. A value that does not fit the form becomes
+null. Callers find such values by comparing the result with the text.
 """
 
 import contextlib
@@ -17,7 +19,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
 
-# Missing among numbers and times. Among names, `NA` may well be Namibia.
+# These words mean a missing value in a column of numbers or times. In a column of names
+# they do not, since `NA` may well be Namibia.
 MISSING_WORDS = (
     *pyarrow.csv.ConvertOptions().null_values,
     "None",
@@ -40,9 +43,11 @@ class ColumnType(NamedTuple):
     """How the text of a column is read.
 
     Attributes:
-        kind: `numbers`, `times`, `text`, `names`, or `values`: names in CSV that
-            another file stores as numbers, booleans or times.
-        form: One of the kind's `FORMS`, if it has any.
+        kind: `numbers`, `times`, `names`, `text` for a tokenizer, or `values`. The last
+            is for names that another file of the table stores as numbers, booleans or
+            times. They are respelled as that file would print them, so `01` becomes
+            `1`.
+        form: One of the kind's `FORMS`, or "" if the kind has none.
         missing_values: Further texts that stand for a missing value.
     """
 
@@ -68,12 +73,16 @@ class ColumnType(NamedTuple):
             [1234.5, 2.0, None]
         """
         if self.form == "point" and not self.missing_values:
-            with contextlib.suppress(pa.ArrowException):  # clean numbers, at full speed
-                column[:100].cast(pa.float64())  # fails sooner
+            # Most columns hold plain numbers, which Arrow's own cast converts fastest.
+            with contextlib.suppress(pa.ArrowException):
+                # A sample makes an unsuitable column fail early.
+                column[:100].cast(pa.float64())
                 numbers = column.cast(pa.float64())
                 if not pc.any(pc.is_nan(numbers)).as_py():
                     return numbers
-        if self.kind == "text":  # Spaces and composition matter to a tokenizer.
+        # Free text stays as it is written, since spaces and the encoding of accents
+        # matter to a tokenizer.
+        if self.kind == "text":
             column = column.cast(pa.string())
             is_missing = pc.is_in(column, pa.array(self.missing_values, pa.string()))
             return pc.if_else(is_missing, "", column)
@@ -89,7 +98,10 @@ class ColumnType(NamedTuple):
         return _map_distinct(column, functools.partial(unicodedata.normalize, "NFC"))
 
     def drop_missing_numbers(self, column: pa.ChunkedArray) -> pa.ChunkedArray:
-        """Makes the numbers in `missing_values` null, so `-99` also finds `-99.0`."""
+        """Makes the numbers in `missing_values` null, in a numeric column.
+
+        They are compared by value, so `-99` also finds `-99.0`.
+        """
         if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
             return column
         texts = pa.chunked_array([self.missing_values], pa.string())
@@ -107,7 +119,7 @@ def is_text(dtype: pa.DataType) -> bool:
 
 
 def guess_name(text: str) -> str | None:
-    """Returns a text as it prints after pyarrow has guessed its type.
+    """Returns a text as pyarrow would print it after guessing its type.
 
     Example:
         >>> [guess_name(text) for text in ("01", "2.0", "True", "a", "NA")]
@@ -127,7 +139,11 @@ def guess_name(text: str) -> str | None:
 
 
 def may_contain(column: pa.ChunkedArray, characters: bytes) -> bool:
-    """Searches the memory of a text column, which a slice shares with other rows."""
+    """Returns False if a text column certainly has none of some characters.
+
+    The search runs over the column's raw memory, which is fast. A slice shares that
+    memory with other rows, so True may be a false alarm.
+    """
     buffers = (chunk.buffers()[2] for chunk in column.cast(pa.string()).chunks)
     texts = (buffer.to_pybytes() for buffer in buffers if buffer)
     return any(character in text for text in texts for character in characters)
@@ -136,12 +152,17 @@ def may_contain(column: pa.ChunkedArray, characters: bytes) -> bool:
 def _map_distinct(
     column: pa.ChunkedArray, function: Callable[[str], Any], dtype: Any = None
 ) -> pa.ChunkedArray:
+    """Maps a Python function over a column, calling it once for each distinct value."""
     distinct = column.unique().drop_null()
     results = pa.array(map(function, distinct.to_pylist()), dtype or pa.string())
     return pc.take(results, pc.index_in(column, distinct))
 
 
 def _parse_numbers(column: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
+    """Parses numbers with the decimal mark `mark`, and gives null for other text.
+
+    Booleans, currency signs, percentages and separators of thousands are accepted.
+    """
     if mark == "." or not pc.any(pc.match_substring(column, ".")).as_py():
         with contextlib.suppress(pa.ArrowInvalid):
             plain = column if mark == "." else pc.replace_substring(column, ",", ".")
@@ -166,14 +187,20 @@ def _parse_numbers(column: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
 
 
 def _parse_times(column: pa.ChunkedArray, order: str) -> pa.ChunkedArray:
-    for dtype in (TIME, pa.timestamp("us", "UTC")):  # ISO 8601
+    """Parses times, with the day and the month in the given `order`."""
+    # Arrow itself parses ISO 8601, with or without a time zone.
+    for dtype in (TIME, pa.timestamp("us", "UTC")):
         with contextlib.suppress(pa.ArrowInvalid):
             return column.cast(dtype).cast(TIME)
     return _map_distinct(column, functools.partial(_parse_time, order=order), TIME)
 
 
 def _parse_time(text: str, order: str) -> datetime.datetime | None:
-    """Returns a date, a time of day or both. pyarrow converts zones to UTC."""
+    """Parses a date, a time of day or both, or returns None.
+
+    A time of day alone is placed on 1 January 1970. Any time zone is kept, and pyarrow
+    later converts it to UTC.
+    """
     with contextlib.suppress(ValueError):
         return datetime.datetime.fromisoformat(text)
     match = DATE_AND_CLOCK.fullmatch(text)

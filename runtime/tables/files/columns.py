@@ -30,11 +30,11 @@ from diamond.runtime.tables.wildcards import select_columns
 
 ColumnKind = Literal["numbers", "vectors", "text", "times", "other"]
 Floats = NDArray[np.floating[Any]]
-# Prefix of the index columns that pandas writes, which are never features.
+# This is the prefix of the index columns that pandas writes, which are never features.
 PANDAS_INDEX = "__index_level_"
-# Maximum number of column names in an error message.
+# An error message lists at most this many column names.
 MAX_LISTED_COLUMNS = 12
-# What pandas and R call a column without a name, when they read and save it again.
+# A column without a name gets one of these names when pandas or R saves it again.
 UNNAMED = re.compile(r"|Unnamed: \d+(\.\d+)?|\.\.\.\d+")
 LENGTH_MISMATCH = "has vectors of varying length, expected {}"
 TEXT_ADVICE = "; for free text, use `text = COLUMN` with `model imported`"
@@ -67,7 +67,11 @@ def classify_type(dtype: pa.DataType) -> ColumnKind:
 
 
 def list_columns(blocks: Sequence[RowBlock]) -> dict[str, set[ColumnKind]]:
-    """Maps each column of any file to its kinds as it is read, which may differ."""
+    """Maps the name of each column to the kinds that it has in the table's files.
+
+    A kind is that of the column after any conversion of its text. A column has several
+    kinds if the files disagree.
+    """
     kinds: dict[str, set[ColumnKind]] = {}
     for file in list_files(blocks):
         for name in file.names:
@@ -80,16 +84,18 @@ def list_columns(blocks: Sequence[RowBlock]) -> dict[str, set[ColumnKind]]:
                 kind = "text"
             elif kind == "text" and read_as in ("numbers", "times"):
                 kind = cast("ColumnKind", read_as)
-            if dtype != pa.null():  # a column without values suits any kind
+            if dtype != pa.null():  # A column without values suits any kind.
                 found.add(kind)
     return {name: found or {"numbers"} for name, found in kinds.items()}
 
 
 def require_columns(blocks: Sequence[RowBlock], names: Collection[str]) -> None:
-    """Checks that each file has each column once. JSON Lines may omit any key.
+    """Checks that each file has each of these columns exactly once.
+
+    A file of JSON Lines may omit a key, whose values then count as missing.
 
     Raises:
-        DataError: If that is not so.
+        DataError: If a file lacks a column, or has it twice.
     """
     for file in list_files(blocks):
         own, counts = set(file.names), Counter(file.reader.schema.names)
@@ -106,7 +112,7 @@ def require_columns(blocks: Sequence[RowBlock], names: Collection[str]) -> None:
 
 def list_files(blocks: Sequence[RowBlock]) -> Collection[TableFile]:
     """Returns the files or converted parts that the blocks come from."""
-    # Deduplicate by identity, because a `TableFile` is not hashable.
+    # The files are told apart by identity, because a `TableFile` is not hashable.
     return {id(block.file): block.file for block in blocks}.values()
 
 
@@ -117,7 +123,12 @@ def choose_labels(
     has_classes: bool,
     log: LogFn = no_log,
 ) -> list[RowBlock]:
-    """Keeps the labels of the columns whose use is to name. The others give numbers."""
+    """Decides whether each labelled column gives its labels or its numbers.
+
+    Stata, SPSS and SAS store a value as a number with a label, such as 1 for "male". A
+    column keeps its labels if its entry in `uses` says that it holds names, text or
+    classes. Other columns give the numbers.
+    """
     naming = {"name", "text"}
     has_event_code = isinstance(config.event_class, int | float)
     if has_classes and config.target_type != "numbers" and not has_event_code:
@@ -131,7 +142,8 @@ def choose_labels(
             for name, stored in file.find_stored(file.described).items():
                 term = file.described[name]
                 missing[stored] = list_missing(term)
-                # A site may list the labels, or the numbers behind them.
+                # A site's description may list its codes as labels or as numbers, and
+                # the column is read in the same way.
                 if types := {type(x) for code in term.codes for x in code.own}:
                     own = own - {stored} if str in types else own | {stored}
             reader = file.reader.use_numbers(own, missing, log)
@@ -206,7 +218,8 @@ def read_numbers(column: pa.ChunkedArray, dtype: Any = np.float32) -> Floats:
         column = column.cast(column.type.value_type)
     if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
         column = column.cast(pa.float64())
-    with np.errstate(over="ignore"):  # callers reject the resulting infinities
+    # A value that overflows becomes infinite, and the callers refuse it.
+    with np.errstate(over="ignore"):
         return np.asarray(column.to_numpy(zero_copy_only=False), dtype)
 
 
@@ -233,8 +246,8 @@ def read_vectors(
 
 
 def _densify_spark_vectors(column: pa.Array, width: int, dtype: Any) -> Floats:
-    # A Spark column may mix sparse (type 0) and dense vectors. Compute a (row,
-    # position) pair for every stored value, and scatter all values at once.
+    # A Spark column may mix sparse (type 0) and dense vectors. Every stored value gets
+    # a row and a position, so that one assignment scatters them all.
     is_sparse = column.field("type").to_numpy(zero_copy_only=False) == 0
     values = column.field("values")
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
@@ -262,7 +275,10 @@ def read_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
 def read_times(
     column: pa.ChunkedArray, *, has_unit: bool = True
 ) -> NDArray[np.float64]:
-    """Converts numbers to float64, and times to nanoseconds if `has_unit`.
+    """Converts a column of numbers or times to float64.
+
+    Times become nanoseconds. Without `has_unit` they stay in the unit in which the file
+    stores them, as the runs of the first release need.
 
     Raises:
         ValueError: If the column has another type or has missing values.
@@ -292,7 +308,7 @@ def hash_values(column: pa.ChunkedArray) -> NDArray[np.float64]:
         >>> one == same, one == other
         (True, False)
     """
-    # Hash each distinct value once. A 48-bit hash is exact in float64.
+    # Each distinct value is hashed once. A 48-bit hash is exact in float64.
     texts = read_strings(column).combine_chunks()
     codes = texts.dictionary_encode(null_encoding="encode")
     digests = (
@@ -305,10 +321,12 @@ def hash_values(column: pa.ChunkedArray) -> NDArray[np.float64]:
 
 
 def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
-    """Returns a function from a table-wide row index to a text that equal rows share.
+    """Returns a function from a row's index in the table to a hash of its values.
 
-    The text has the columns that are not in use too, since two people may agree in all
-    that are. It omits row numbers and partition directories, in which copies differ.
+    A site's policy uses the hash to count distinct rows, so that copies of one person's
+    row do not pass for many people. The hash covers unused columns too, since two
+    people may agree in all that are used. It omits row numbers and the values from
+    partition directories, in which copies differ.
     """
     starts = np.cumsum([0, *count_rows(blocks)])
 
@@ -325,7 +343,8 @@ def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
     def read_row(row: int) -> str:
         index = int(np.searchsorted(starts, row, "right")) - 1
         cells = (column[int(row - starts[index])] for column in read_block(index))
-        # Python's times lack nanoseconds and may lack the time zone.
+        # Times are taken as integers, since Python's own lack nanoseconds and may lack
+        # the time zone.
         values = (x.value if pa.types.is_temporal(x.type) else x.as_py() for x in cells)
         return hashlib.sha256(ascii(list(map(str, values))).encode()).hexdigest()
 

@@ -56,9 +56,9 @@ from diamond.runtime.tables.files.text import (
 
 # Text up to this many bytes parses in about a second, so it is not cached.
 MAX_UNCACHED_BYTES = 64 * 2**20
-# Approximate bytes of text per Arrow file.
+# Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
-# Upper bounds on a record batch, the unit in which training reads the table.
+# These two bound a record batch, which is the unit in which training reads the table.
 ROWS_PER_BLOCK = 2**16
 VALUES_PER_BLOCK = 2**23
 MAX_INDEX_BYTES = 64 * 2**20
@@ -72,7 +72,7 @@ def open_text(
     Args:
         path: File to open.
         parse: Parser of its format.
-        hints: What is known of the dialect.
+        hints: What the scheme says of how the file is written.
         cache_root: Parent of the cache directory. None to parse into memory.
         log: Receives a message when a conversion starts.
 
@@ -86,7 +86,8 @@ def open_text(
         data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
         part = Part(path, dialect, data.removeprefix(BOM_UTF8), dialect.first_line)
         return dialect, [InMemoryReader(parse_part(parse, part))]
-    # Other settings share the parts if they find the same dialect.
+    # The directory depends only on the file, so tables with other settings reuse its
+    # parts if they find the same dialect.
     identity = f"{path.absolute()}\0{stat_file(path)}"
     parts_dir = cache_root / CACHE_DIR / make_cache_key(os.fsencode(identity))
     hint = (
@@ -111,6 +112,7 @@ def open_text(
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
+    """Detects how a file is written. Only CSV has more to detect than an encoding."""
     if parse is format_1.parse_typed_csv:
         return format_1.make_dialect(next(read_text(path), b""))
     encoding = detect_encoding(path, hints.encoding)
@@ -120,6 +122,7 @@ def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
 
 
 def _is_intact(part: Path) -> bool:
+    """Returns whether a cached part exists and can be opened."""
     try:
         ArrowReader(part)
     except (FileNotFoundError, pa.ArrowException):
@@ -150,10 +153,11 @@ def _convert_parts(
         for span, records in split_records(path, dialect, chunks, PART_BYTES):
             parts.append(parts_dir / f"{span.start}-{span.stop}-{key}.arrow")
             if not _is_intact(parts[-1]):
-                if len(pending) > num_threads:  # bounds the parts held in memory
+                # Waiting here bounds the parts in memory.
+                if len(pending) > num_threads:
                     pending.popleft().result()
                 pending.append(pool.submit(write_part, records, parts[-1]))
-        # Propagate any error from the remaining threads.
+        # Asking for the results raises any error of the remaining threads.
         for future in pending:
             future.result()
     return [part for part in parts if part.exists()]

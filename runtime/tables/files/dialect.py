@@ -1,7 +1,8 @@
-"""Detects how a text table is written: encoding, separator, quotes and header line.
+"""Detects a text table's *dialect*: encoding, separator, quotes and header line.
 
-`csv.Sniffer` sees neither titles nor the names that a scheme expects, so each separator
-is tried with `csv.reader` instead, and the one that gives the best header wins.
+Python's `csv.Sniffer` knows neither of title lines above the header nor of the column
+names that the user's scheme expects. So each separator is tried with `csv.reader`
+instead, and the one that gives the best header wins.
 """
 
 import codecs
@@ -24,14 +25,19 @@ from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SEPARATORS = ",;\t|"
-UNSPLIT = "\x1f"  # separates in a file of only texts, which may contain the others
+# A file whose only column is free text is parsed with this separator, which no text
+# contains, so that commas do not split its lines.
+UNSPLIT = "\x1f"
 CHUNK_BYTES = 2**20
 MAX_SNIFFED_ROWS = 100
-# Western text has single accents. Runs are another script, and pairs are UTF-8.
+# This pattern finds bytes that speak against Windows-1252, in which accented letters
+# mostly stand alone. A run of them suggests another script, a typical pair suggests
+# UTF-8, and five bytes are undefined.
 NOT_WESTERN = re.compile(
     rb"[\x80-\xff]{3}|[\xc2-\xdf][\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]"
 )
-ROW = re.compile(r"\ufeff?[{\d+-]")  # how a row of JSON Lines or libsvm begins
+# This pattern matches the start of a row of JSON Lines or libsvm.
+ROW = re.compile(r"\ufeff?[{\d+-]")
 ENCODING_ADVICE = 'save it as UTF-8, or name its encoding, as in `encoding = "cp1251"`'
 
 
@@ -42,11 +48,14 @@ class Hints(NamedTuple):
         encoding: Encoding of the files that are not Unicode.
         separator: The character between values.
         header: Line of the column names, from 1. 0 if there is none.
-        quotes: `double`, `backslash` or `none`.
+        quotes: How a quotation mark is escaped: `double` or `backslash`. With `none`,
+            quotation marks are ordinary text.
         names: Columns that the header is expected to have.
-        is_binding: False if the hints describe other files, those of training. They
-            then yield to a header that has all `names`.
-        rules: Those of the run's format. Nothing is detected if they guess the types.
+        is_binding: False for rows to predict, where the hints are those of the training
+            files. A detected dialect then takes precedence if its header has all
+            `names`.
+        rules: The rules of the release under which the run began
+            (`data/old_formats.py`). Under the oldest, only the separator is detected.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.
     """
@@ -69,7 +78,7 @@ class Dialect(NamedTuple):
         encoding, separator, header, quotes: As in `Hints`.
         columns: Column names, which may be empty or repeated.
         first_line: Line of the first row of values.
-        start: Its offset in the text, as UTF-8.
+        start: The byte offset of that row, once the text is converted to UTF-8.
         is_padded: Whether a space follows each separator.
         has_bare_na: Whether `NA` without quotes is missing, as R writes it.
     """
@@ -109,7 +118,10 @@ def read_text(path: Path, encoding: str = "utf-8") -> Iterator[bytes]:
 
 
 def detect_encoding(path: Path, fallback: str | None) -> str:
-    """Returns the Unicode encoding of a file, else `fallback`, else Windows-1252.
+    """Returns the encoding of a file.
+
+    The candidates are, in this order: the encoding that a byte order mark names, UTF-8,
+    the scheme's `fallback`, and Windows-1252.
 
     Raises:
         DataError: If the file is in none of these, or `fallback` is unknown.
@@ -125,7 +137,8 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
         if head.startswith(marks):
             return encoding
     if b"\0" in head[:4] or head.startswith((b"PK\3\4", b"PAR1", b"\x1f\x8b")):
-        if fallback and b"\0" in head[:4]:  # UTF-16 without a mark
+        # The file may be UTF-16 without a byte order mark.
+        if fallback and b"\0" in head[:4]:
             return fallback
         raise DataError(f"{path} is binary, compressed or not UTF-8: {ENCODING_ADVICE}")
     with contextlib.suppress(UnicodeDecodeError):
@@ -146,14 +159,16 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     lines = list(itertools.islice(_read_lines(path, encoding), 1000))
     marked, lines = lines, [line.lstrip("\ufeff") for line in lines]
     names = set(map(fold_name, hints.names))
-    # No header reveals that quotation marks are text, so that hint yields last.
+    # Hints that are not binding give way to detection. The hint on quotes is dropped
+    # last, because a header cannot reveal that quotation marks are ordinary text.
     for quotes in () if hints.is_binding else dict.fromkeys([hints.quotes, None]):
         free = Hints(quotes=quotes, names=hints.names, text=hints.text)
         dialect = detect_dialect(path, encoding, free)
         if names <= set(map(fold_name, dialect.columns)):
             return dialect
     separators = "\t" + SEPARATORS if ".tsv" in path.name.lower() else SEPARATORS
-    if lines and (told := re.fullmatch(r'"?sep=(.)"?\s*', lines[0])):  # for Excel
+    # A first line such as `sep=;` tells Excel the separator.
+    if lines and (told := re.fullmatch(r'"?sep=(.)"?\s*', lines[0])):
         separators, lines[0] = told[1], "\n"
     if hints.text and lines and {fold_name(lines[0]).strip('"')} == names:
         separators = UNSPLIT
@@ -171,10 +186,11 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         return Dialect(encoding)
 
     def rate(table: tuple[Dialect, list[Record]]) -> tuple[int, bool, float, int]:
+        """Scores a separator by the expected names found, then by even rows."""
         header, *rows = (record.cells for record in table[1])
         num_names = len(names.intersection(map(fold_name, header)))
         fit = sum(len(row) == len(header) for row in rows) / max(len(rows), 1)
-        # Without a header, `1,5;2,5` splits evenly at commas, too.
+        # A comma loses ties, since `1,5;2,5` splits evenly at commas too.
         return num_names, len(header) > 1, fit, table[0].separator != ","
 
     dialect, (header, *body) = max(tables, key=rate)
@@ -189,7 +205,8 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         if not any(row.cells[-1].strip() for row in body):
             columns = (*columns, "")
         elif is_quoted and lines[body[0].first_line - 1].startswith('"'):
-            columns = ("", *columns)  # the row names of R's `write.table`
+            # R's `write.table` gives its column of row names no header.
+            columns = ("", *columns)
     return dialect._replace(
         header=header.first_line,
         columns=columns,
@@ -207,7 +224,7 @@ def find_line(path: Path, dialect: Dialect, row: int) -> int | None:
     )
     if dialect.separator:
         records = _read_records(lines, dialect.separator, dialect.quotes)
-        header = list(dialect.columns)  # repeated in concatenated files
+        header = list(dialect.columns)  # Concatenated files repeat their header.
         numbers = (each.first_line - 1 for each in records if each.cells != header)
     else:
         numbers = (number for number, line in enumerate(lines) if ROW.match(line))
@@ -230,12 +247,16 @@ def match_value(separator: str, quotes: str) -> str:
 
 def repeat(expression: str) -> str:
     """Repeats a regular expression without backtracking, so in linear time."""
-    # Early releases of Python 3.11 misplace the end unless the group is atomic, too.
+    # Early releases of Python 3.11 misplace the end of the match unless the group is
+    # atomic, too.
     return f"(?>{expression})*+"
 
 
 def _detect_quotes(text: str, separator: str) -> str:
-    """Tells doubled quotation marks from the backslashes of Spark and R."""
+    """Returns whether quotation marks are escaped by doubling or by a backslash.
+
+    Spark and R write backslashes. The reading that leaves fewer broken values wins.
+    """
     if '\\"' not in text:
         return "double"
     inside = rf"[^{re.escape(separator)}\r\n]"
@@ -260,6 +281,7 @@ def _read_lines(path: Path, encoding: str) -> Iterator[str]:
 def _read_records(
     lines: Iterable[str], separator: str, quotes: str
 ) -> Iterator[Record]:
+    """Splits lines into cells, and yields the rows that are not blank."""
     reader = csv.reader(
         lines,
         delimiter=separator,
@@ -268,7 +290,9 @@ def _read_records(
         escapechar="\\" if quotes == "backslash" else None,
     )
     last_line = 0
-    with contextlib.suppress(csv.Error):  # a value too long for it, but not for pyarrow
+    # Python's reader fails on a very long value, which pyarrow can still read. The
+    # records before that value then have to suffice.
+    with contextlib.suppress(csv.Error):
         for cells in reader:
             if any(map(str.strip, cells)):
                 yield Record(last_line + 1, reader.line_num, cells)
@@ -278,7 +302,11 @@ def _read_records(
 def drop_titles(
     records: list[Record], names: set[str], header: int | None
 ) -> list[Record]:
-    """Returns the records from the header on."""
+    """Returns the records from the header on, without any title lines above it.
+
+    `header` is the header's line, if the scheme states it. Otherwise the header is the
+    record with the most of the expected `names`.
+    """
     if header is not None:
         return [record for record in records if record.first_line >= header]
     best, most_names, most_cells = 0, 0, 0
@@ -287,6 +315,7 @@ def drop_titles(
         # A title has fewer cells than the header. A row of values has no more.
         if len(cells) > most_cells and len(cells & names) > most_names:
             best, most_names = index, len(cells & names)
-        if not record.cells[0].startswith("#"):  # a comment may have any number
+        # A comment line may have any number of cells, so it does not count.
+        if not record.cells[0].startswith("#"):
             most_cells = max(most_cells, len(cells))
     return records[best:]

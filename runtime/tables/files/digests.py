@@ -1,4 +1,9 @@
-"""Recognizes the files of a table again, for caches of scans and for checkpoints."""
+"""Recognizes files of a table that have been read before.
+
+A cached result, such as the statistics of a large table, is reused only while the files
+keep their sizes and modification times. A checkpoint stores a hash of each file, so
+that a run is not resumed on other data.
+"""
 
 import hashlib
 import os
@@ -13,14 +18,19 @@ from diamond.runtime.data.paths import (
 )
 from diamond.runtime.tables.files.source import RowBlock, count_rows, list_paths
 
-# Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
+# This many bytes are hashed at each end of a file. The end of a Parquet file holds its
+# metadata.
 HASHED_BYTES = 64 * 2**10
 
 
 def load_or_compute(
     root: Path, blocks: Sequence[RowBlock], settings: object, compute: Callable[[], Any]
 ) -> Any:
-    """Caches the JSON-serializable result of a scan, which can take minutes."""
+    """Returns `compute()`, from the cache if the files and `settings` are unchanged.
+
+    The result must be JSON-serializable. Computing it may read the whole table, which
+    can take minutes.
+    """
     versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
     return load_cached(root, (settings, versions, count_rows(blocks).tolist()), compute)
 

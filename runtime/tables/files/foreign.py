@@ -1,7 +1,9 @@
-"""Reads workbooks and the files of Stata, SPSS and SAS, each whole, into memory.
+"""Reads spreadsheets and the files of Stata, SPSS and SAS whole into memory.
 
-A cell of these may have two readings, such as a label and its code. A reader gives
-names at first, and numbers once the roles of the columns are known.
+A cell of such a file may have two readings: a label such as "male", and the number that
+codes it. The reader keeps both. It gives the labels at first, and `use_numbers`
+switches a column to its numbers once it is known how the scheme uses that column. The
+libraries that parse the files run in another process (`foreign_process.py`).
 """
 
 import glob
@@ -46,12 +48,15 @@ READSTAT_FUNCTIONS = {
     ".xpt": "read_xport",
 }
 ENDINGS = (".xlsx", ".xls", ".ods", *READSTAT_FUNCTIONS)
-CATALOG = ".sas7bcat"  # holds the labels of a `.sas7bdat`
+CATALOG = ".sas7bcat"  # SAS keeps the labels of a `.sas7bdat` in such a file.
 TYPES = {"date": pa.date32(), "datetime": TIME, "float32": pa.float32()}
 
 
 class ForeignReader(InMemoryReader):
-    """A table of names, with the `numbers` of some columns by their index."""
+    """A table in memory, of which some columns can also be read as numbers.
+
+    `numbers` maps the index of each such column to its numeric reading.
+    """
 
     def __init__(self, table: pa.Table, numbers: Mapping[int, pa.Array]) -> None:
         super().__init__(table)
@@ -63,7 +68,10 @@ class ForeignReader(InMemoryReader):
         missing_values: Mapping[str, tuple[str, ...]],
         log: LogFn,
     ) -> InMemoryReader:
-        """Reads `columns` as numbers. `missing_values` may list codes or labels."""
+        """Returns a reader that gives `columns` as numbers, and the others as before.
+
+        `missing_values` has for each column the labels or numbers that become null.
+        """
         table = self._table
         for index, numbers in self.numbers.items():
             name, names = table.field(index).name, table[index].chunk(0)
@@ -83,7 +91,11 @@ class ForeignReader(InMemoryReader):
 
 
 def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
-    """Among measurements, a label often marks a gap that the file does not declare."""
+    """Warns if a column that is read as numbers has labelled values.
+
+    Among measurements, a labelled number such as 99 for "unknown" often marks a missing
+    value that the file does not declare.
+    """
     values = names.unique().drop_null().to_pylist()
     labels = [shorten(value) for value in values if parse_number(value) is None]
     if labels and len(values) > 2:
@@ -95,7 +107,9 @@ def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
         log(warning)
 
 
-# A sheet also has the dialect of its cells in CSV, and the number of each row.
+# An opened file is its reader, a dialect and each row's number in the sheet. Only a
+# spreadsheet has the last two. Its dialect makes later stages treat its cells like
+# those of a CSV file.
 Opened = tuple[ForeignReader, Dialect | None, Sequence[int]]
 
 
@@ -108,7 +122,8 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
         return _read_variables(path, function, hints.encoding), None, ()
-    # Without a header, a column is named by its place, so empty ones count.
+    # Without a header, a column is named by its position, so empty columns must be
+    # kept.
     options = {"sheet": hints.sheet, "keeps_gaps": hints.header == 0}
     sheets = _call_library("python_calamine", path, **options)
     rows = dict(sheets[_choose_sheet(path, sheets, hints, log)])
@@ -116,6 +131,7 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
 
 
 def _call_library(library: str, path: Path, **options: object) -> Any:
+    """Runs `foreign_process.py` on a file, and returns the JSON that it prints."""
     if not find_spec(library):
         raise DataError(
             f"{path} needs {library}: run `{format_extra_command('statistics')}`"
@@ -140,7 +156,10 @@ def _call_library(library: str, path: Path, **options: object) -> Any:
 
 
 def _make_array(values: Sequence[Any]) -> pa.Array:
-    """Makes whole numbers integers, whose names are the same in every format."""
+    """Converts values to Arrow, as integers if all are whole numbers.
+
+    A category is then named `1` in every file format, and never `1.0`.
+    """
     array = pa.array(values, from_pandas=True)
     if pa.types.is_floating(array.type):
         whole = array.cast(pa.int64(), safe=False)
@@ -156,6 +175,7 @@ def _format_cell(cell: Any) -> str:
 
 
 def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignReader:
+    """Reads a file of Stata, SPSS or SAS with the named function of pyreadstat."""
     catalog = _find_catalog(path) if function == "read_sas7bdat" else None
     variables = _call_library(
         "pyreadstat", path, function=function, encoding=encoding, catalog=catalog
@@ -165,7 +185,8 @@ def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignR
         column = (
             pa.array(values).cast(TYPES[kind]) if kind in TYPES else _make_array(values)
         )
-        # Among numbers, a letter is the code of a missing value.
+        # In a numeric column, a letter such as Stata's `.a` codes a missing value, so
+        # its label is dropped.
         labels = {
             code: label.strip()
             for code, label in labels
@@ -178,6 +199,7 @@ def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignR
 
 
 def _find_catalog(path: Path) -> str | None:
+    """Returns the path of the file with the labels of a SAS table, if there is one."""
     for name in (path.stem + CATALOG, "formats" + CATALOG):
         if path.with_name(name).exists():
             return str(find_files(path.parent, glob.escape(name))[0].absolute())
@@ -185,9 +207,13 @@ def _find_catalog(path: Path) -> str | None:
 
 
 def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
-    """Returns the labels, ordered by their codes. No two codes get the same name."""
+    """Replaces codes by their labels, in a column that is ordered by the codes.
+
+    If several codes share a label, each gets its code appended to stay distinct.
+    """
     given = {*values, *labels} - {None}
-    codes = sorted(code for code in given if code == code)  # not NaN
+    # Only NaN differs from itself.
+    codes = sorted(code for code in given if code == code)
     names = {code: labels.get(code) or _format_cell(code) for code in codes}
     counts = Counter(names.values())
     levels = [
@@ -202,6 +228,7 @@ def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
 def _choose_sheet(
     path: Path, sheets: Mapping[str, Any], hints: Hints, log: LogFn
 ) -> str:
+    """Returns the sheet that the scheme names, or else the one with its columns."""
     if not sheets:
         raise DataError(f"{path} has no rows")
     names, counts, too_large = set(map(fold_name, hints.names)), {}, []
@@ -214,7 +241,8 @@ def _choose_sheet(
             counts[sheet] = max((len(names & x) for x in headers), default=0)
     if hints.sheet is not None and hints.sheet in counts:
         return hints.sheet
-    # A sheet that cannot be read may be the one with the columns, unless another is.
+    # A sheet that is too large to read may be the wanted one, unless another sheet has
+    # all the columns.
     if too_large and not (names and len(names) in counts.values()):
         raise DataError(
             f"{too_large[0]}, which is too large: delete the stray cells beyond its "
@@ -223,7 +251,8 @@ def _choose_sheet(
     for problem in too_large:
         log(as_warning(f"{problem}, and is too large to search for the columns"))
     best, *equals = (x for x in counts if counts[x] == max(counts.values()))
-    # `predict` has no log in which to tell of a choice.
+    # For rows to predict, whose hints are not binding, no sheet is chosen silently:
+    # `predict` has no log in which to report the choice.
     if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):
         advice = "set `sheet` to one of them" if hints.is_binding else "save one alone"
         raise DataError(
@@ -253,7 +282,8 @@ def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> 
     names = tuple(unicodedata.normalize("NFC", name.strip()) for name in header.cells)
     dialect = Dialect("utf-8", ",", header.first_line, "double", names)
     columns = [pa.array(x.cells[i] for x in body) for i in range(len(names))]
-    # One line for each row, so that the error names the row.
+    # `check_totals` reports a line of text. This text has one line for each row of the
+    # sheet, so that the error names the right row.
     text = "\n".join(repr(rows.get(n + 1)) for n in range(max(rows))).encode()
     check_totals(Part(path, dialect, text, 1), pa.table(columns, names=names))
     numbers = {}
@@ -268,7 +298,11 @@ def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> 
 
 
 def _format_without_mark(cell: Any) -> str:
-    """Writes 1.234 as `1234e-3`, which holds whatever decimal mark nearby text has."""
+    """Writes a number without a decimal mark, such as 1.234 as `1234e-3`.
+
+    The column also has cells of text, which may use a decimal comma. This spelling has
+    the same value whichever mark is chosen for the column.
+    """
     if not isinstance(cell, float) or cell.is_integer():
         return _format_cell(cell)
     is_negative, digits, exponent = Decimal(repr(cell)).as_tuple()

@@ -1,7 +1,9 @@
-"""A program that prints a workbook, or a file of Stata, SPSS or SAS, as JSON.
+"""Prints a spreadsheet, or a file of Stata, SPSS or SAS, as JSON.
 
-It has a process of its own because calamine and ReadStat may abort on a damaged file.
-It imports nothing of Diamond, so that it starts quickly.
+`foreign.py` runs this file as a program, and passes its request as JSON on the standard
+input. It has a process of its own because the libraries that parse these files,
+calamine and ReadStat, may abort on a damaged one. It imports nothing of Diamond, so
+that it starts quickly.
 """
 
 import html
@@ -23,8 +25,8 @@ _CELL_LIMIT = re.compile(r"Cell limit exceeded \((\d+) cells")
 def read_sheets(path: str, sheet: str | None, keeps_gaps: bool) -> dict[str, Any]:
     """Returns the sheet of this name, or else all sheets that have any rows.
 
-    Each is the result of `_read_rows`. One that is too large is a phrase that says how
-    far it reaches.
+    The result maps each sheet's name to its rows, as `_read_rows` returns them. For a
+    sheet that is too large it has a phrase instead, such as "reaches to XFD90000".
     """
     from python_calamine import CalamineError
 
@@ -82,7 +84,8 @@ def _read_rows(sheet: Any, keeps_gaps: bool) -> list[tuple[int, list[Any]]]:
     """
     if not sheet.height:
         return []
-    rows, columns = [], {0}  # The first column tells comments and rows of totals.
+    # The first column is always kept, since it shows which rows are comments or totals.
+    rows, columns = [], {0}
     for number, cells in enumerate(sheet.iter_rows(), 1):
         if cells.count("") < len(cells):
             # calamine begins a row at the first column that is in use.
@@ -108,7 +111,7 @@ def _find_corner(path: str, sheet: str) -> str | None:
         # A cell that only has a format is an element without content.
         cells = re.findall(r'<c r="([A-Z]+)(\d+)"[^>]*(?<!/)>', content)
         _, column = max((len(letters), letters) for letters, _ in cells)
-    except (KeyError, ValueError, zipfile.BadZipFile):  # It has another format.
+    except (KeyError, ValueError, zipfile.BadZipFile):  # The file is no XLSX workbook.
         return None
     return f"{column}{max(int(row) for _, row in cells)}"
 
@@ -124,11 +127,13 @@ def read_variables(
         try:
             return call(path, output_format="dict", **options)
         except (UnicodeError, pyreadstat.ReadstatError):
-            # The scheme's encoding may be meant for the files of other sites.
+            # The scheme's encoding is only the second try, since it may be meant for
+            # the files of other sites.
             return call(path, output_format="dict", encoding=encoding, **options)
 
     if function == "read_xport" and Path(path).stat().st_size % XPORT_RECORD_BYTES:
-        raise ValueError("it is truncated")  # The format does not count its rows.
+        # The format stores no row count, so only its fixed record size reveals a cut.
+        raise ValueError("it is truncated")
     formats = read(function, path, metadataonly=True)[1].original_variable_types
     # pyreadstat knows only a few of the ways in which Stata displays a date.
     shown = {x: x.replace("%-", "%").lower() for x in formats.values() if x}
@@ -140,7 +145,8 @@ def read_variables(
     labelled = read("read_sas7bcat", catalog)[1] if catalog else metadata
     variables = []
     for name, values in columns.items():
-        # The format `SEX6.` of SAS is `SEX.` with a width.
+        # SAS finds labels through a column's display format, whose name may end in a
+        # width: `SEX6.` refers to the labels `SEX.`.
         key = re.sub(r"\d+\.\d*$", ".", metadata.variable_to_label.get(name, ""))
         labels = labelled.value_labels.get(key, {})
         kind = type(next((x for x in values if x is not None), None)).__name__
@@ -158,6 +164,7 @@ if __name__ == "__main__":
             if "function" in request
             else read_sheets(**request)
         )
-    except BaseException as error:  # A panic of Rust is no `Exception`.
+    except BaseException as error:
+        # calamine is written in Rust, whose panics do not derive from `Exception`.
         sys.exit(str(error))
     print(json.dumps(content, default=str))

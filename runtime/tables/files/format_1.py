@@ -1,7 +1,9 @@
-"""How a run of format 1 parses tables. See `runtime/data/old_formats.py`.
+"""Parses text tables as the first release did, for the runs that it began.
 
-pyarrow guesses the type of each column in each file or part, and nothing is converted
-afterwards. The later stages ask `Rules.guesses_types`.
+The directory of such a run has format 1. Its weights fit the data as it was read then,
+so it keeps these parsers (see `runtime/data/old_formats.py`). pyarrow guesses the type
+of each column in each file or part, and nothing is converted afterwards. Later stages
+recognize such a run by `Rules.guesses_types`.
 """
 
 import pyarrow as pa
@@ -15,14 +17,17 @@ FIRST_LINE = 2
 
 
 def make_dialect(first_chunk: bytes) -> Dialect:
-    """Returns the dialect of CSV, with the separator that its first line has most."""
+    """Returns a CSV dialect with the separator that is most common in the header."""
     header = first_chunk.partition(b"\n")[0].decode("utf-8", "replace")
     separator = max(SEPARATORS, key=header.count)
     return Dialect("utf-8", separator, 1, "double", first_line=FIRST_LINE)
 
 
 def parse_typed_csv(part: text.Part) -> pa.Table:
-    """Parses a part, of which only the first includes the header."""
+    """Parses one part of a CSV file, and lets pyarrow guess the types.
+
+    Only the first part includes the header, so the others get a copy of it.
+    """
     header = b""
     if part.first_line > FIRST_LINE:
         header = next(read_text(part.path)).partition(b"\n")[0] + b"\n"

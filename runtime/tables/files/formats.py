@@ -1,8 +1,8 @@
-"""Readers for the binary table formats, Parquet and Arrow.
+"""Reads the binary table formats, Parquet and Arrow.
 
 These allow random access, so each has a `BlockReader` that reads one block of rows at a
-time. Text formats only have a parser, in `text`. To add a format, write a reader or a
-parser and list it in `source`.
+time. Text formats only have a parser, in `text.py`. To add a format, write a reader or
+a parser and list it in `source.py`.
 """
 
 import functools
@@ -15,10 +15,12 @@ import pyarrow.parquet as pq
 
 # Parquet footers with many row groups are large, so only recent ones are cached.
 FOOTER_CACHE_SIZE = 32
-BUFFER_BYTES = 2**16  # for each column of a row group that is read in pieces
-# Schema metadata key for the vector length of parsed libsvm data.
+# Each column gets a buffer of this size when a row group is read in pieces.
+BUFFER_BYTES = 2**16
+# The schema's metadata has the vector length of parsed libsvm data under this key.
 WIDTH_KEY = b"width"
-# Fields of Spark's `VectorUDT`, a struct that holds a dense or a sparse vector.
+# These are the fields of Spark's `VectorUDT`, a struct that holds a dense or a sparse
+# vector.
 SPARK_VECTOR_FIELDS = ["type", "size", "indices", "values"]
 
 
@@ -73,7 +75,7 @@ class ParquetReader:
     def iter_pieces(
         self, block_index: int, columns: Sequence[str], num_rows: int
     ) -> Iterator[pa.Table]:
-        """Reads one row group in pieces, whose memory does not depend on its size."""
+        """Reads one row group in pieces of `num_rows`, which bounds the memory."""
         footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
         with pq.ParquetFile(
             self._path, metadata=footer, buffer_size=BUFFER_BYTES, pre_buffer=False
@@ -86,7 +88,8 @@ class ParquetReader:
 
 @functools.lru_cache(FOOTER_CACHE_SIZE)
 def _read_footer(path: Path, mtime_ns: int) -> pq.FileMetaData:
-    del mtime_ns  # only part of the cache key, so that a rewritten file is reread
+    # The time is only part of the cache's key, so that a rewritten file is read again.
+    del mtime_ns
     return pq.read_metadata(path)
 
 
@@ -95,10 +98,11 @@ class ArrowReader:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # Avoid `pa.memory_map`: truncating a mapped file would kill the process.
+        # The file is not memory-mapped, since truncating a mapped file would kill the
+        # process.
         with pa.OSFile(str(path)) as file:
             self.schema = pa.ipc.open_file(file).schema
-            # The footer has no row counts, so read a single column to get them.
+            # The footer has no row counts, so a single column is read to get them.
             options = pa.ipc.IpcReadOptions(included_fields=[0])
             reader = pa.ipc.open_file(file, options=options)
             batches = range(reader.num_record_batches)
@@ -134,7 +138,9 @@ class ArrowStreamReader:
         """Reads the named columns of one record batch."""
         with pa.OSFile(str(self._path)) as file:
             reader = pa.ipc.open_stream(file)
-            if self._has_dictionaries:  # any earlier batch may have changed them
+            # Any earlier batch may have changed the dictionaries that decode this one,
+            # so seeking is not possible.
+            if self._has_dictionaries:
                 for _ in range(block_index):
                     reader.read_next_batch()
             else:

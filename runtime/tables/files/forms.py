@@ -1,4 +1,11 @@
-"""Chooses the form in which a column's text is parsed, such as its decimal mark."""
+"""Chooses the *form* of a column of text: how its numbers or dates are written.
+
+Numbers have a decimal point or a decimal comma, and dates have the day or the month
+first. A single value such as `1,234` or `03/04/2024` fits both forms. So
+`examine_column` parses the whole column in both, and `choose_form` takes the one that
+fits all values. If both fit and disagree, the scheme's setting or the table's other
+columns decide. Failing that, the user gets an error and no guess.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -14,7 +21,8 @@ from diamond.runtime.tables.files.columns import TEXT_ADVICE
 from diamond.runtime.tables.files.source import RowBlock, map_in_threads
 
 SETTINGS = {"numbers": "decimal", "times": "dates"}
-# Each is a way out of a value that does not fit its column.
+# An error about a value that does not fit its column ends with this advice, which
+# depends on how the scheme uses the column.
 ADVICE = {
     "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
     "target": "use `cross_entropy` for classes (by sums, `logistic`; for `describe`, "
@@ -32,7 +40,7 @@ class Evidence(NamedTuple):
 
     Attributes:
         misfits: For each form that does not fit, the block, row and text of a value.
-        ambiguous: The same for a value that differs between the forms.
+        ambiguous: The same for a value that fits both forms with different results.
     """
 
     misfits: dict[str, tuple[RowBlock, int, str]]
@@ -42,7 +50,7 @@ class Evidence(NamedTuple):
 def examine_column(
     blocks: Sequence[RowBlock], name: str, kind: str, config: Table
 ) -> Evidence:
-    """Parses the text of a column in both forms of a kind."""
+    """Parses a column in both forms of its `kind`, which is `numbers` or `times`."""
     misfits: dict[str, tuple[RowBlock, int, str]] = {}
 
     def examine(block: RowBlock) -> Evidence:
@@ -77,7 +85,7 @@ def examine_column(
 
 
 def list_decided(evidence: Iterable[Evidence]) -> set[str]:
-    """Returns the forms that are the only one to fit some column."""
+    """Returns each form that is the only one to fit some column of the table."""
     misfits = [set(each.misfits) for each in evidence if len(each.misfits) == 1]
     pairs = [set(forms) for forms in FORMS.values()]
     return {form for m in misfits for pair in pairs if m < pair for form in pair - m}
@@ -91,12 +99,19 @@ def choose_form(
     likely: set[str],
     setting: str | None = None,
 ) -> str | None:
-    """Returns the form of a column, or None if all forms give the same values."""
+    """Returns the form of a column, or None if all forms give the same values.
+
+    `use` is the column's role, which selects the advice in an error. `setting` is the
+    form that the scheme states, if any. `likely` has the forms that other columns have
+    decided, and settles an ambiguous column if it has just one. `DataError` is raised
+    if no form fits, or if the choice stays open.
+    """
     misfits, ambiguous = evidence
     forms = [form for form in FORMS[kind] if setting in (None, form)]
     fitting = [form for form in forms if form not in misfits]
     if not fitting:
-        # Blame the form that fits for longest, since it is probably the intended one.
+        # The error is that of the form that fits the most rows before it fails, since
+        # that form is probably the intended one.
         block, row, text = max(
             (misfits[form] for form in forms),
             key=lambda m: (m[0].is_held_out, m[0].file.path, m[0].first_row + m[1]),
@@ -120,7 +135,8 @@ def choose_form(
         return None
     block, row, text = ambiguous
     is_point = kind == "numbers" and "," not in text
-    # Points set off thousands only where commas are decimal, and do not separate.
+    # `1.234` means a thousand only in countries with a decimal comma, whose CSV files
+    # are separated by semicolons. In other files the point is taken as decimal.
     if is_point and not (block.file.dialect and block.file.dialect.separator == ";"):
         likely = likely or {"point"}
     if len(likely) == 1:
@@ -140,14 +156,16 @@ def refuse_close_calls(
 ) -> None:
     """Refuses a column in which a single row could decide what other rows mean.
 
-    One `1,5` makes every `1,234` of its column a fraction. A private run cannot hide a
-    row that changes all others, so it departs from a kind's first form only if the
-    scheme says so, or if two rows need the second. Two tables that differ in one row,
-    and that it both accepts, then have the same values in all other rows.
+    One `1,5` makes every `1,234` of its column a fraction. Differential privacy cannot
+    hide a row that changes all others. So a private run takes the decimal comma, or the
+    month first, only if the scheme says so or if at least two rows need it. Two tables
+    that differ in one row, and that are both accepted, then have the same values in all
+    other rows.
 
     Args:
         blocks: All rows of the table, also those that `where` leaves out.
-        ranges: How `within` reads its columns, which may otherwise be names.
+        ranges: The types in which `within` conditions read their columns. They replace
+            the usual type of a column that is also a category.
         config: The table's settings.
 
     Raises:

@@ -1,4 +1,10 @@
-"""Gives the columns of each file the names that the scheme has for them."""
+"""Gives the columns of each file the names that the user's scheme has for them.
+
+Files may spell a column in another case than the scheme does, as `Age` for `age`. A
+site may also have a wholly different name for it, which its description of its data
+states (`tables/description.py`). The files are not changed: each one only gets a table
+of aliases.
+"""
 
 import collections
 from collections.abc import Collection, Sequence
@@ -18,7 +24,9 @@ from diamond.runtime.tables.files.source import RowBlock, TableFile
 def unify_names(
     blocks: list[RowBlock], names: Sequence[str], described: Collection[SiteColumn]
 ) -> list[RowBlock]:
-    """Spells each column as `names` or the first file does, whatever its case.
+    """Returns the blocks with each column under one name in all files.
+
+    That name is the spelling in the scheme's `names`, or else that of the first file.
 
     Raises:
         DataError: If a file lacks a column that a site has `described`.
@@ -34,8 +42,11 @@ def unify_names(
             if name in renamed:
                 aliases[renamed[name]] = name
             elif (folded := fold_name(name)) in taken:
-                continue  # The study means another column by this name.
-            elif counts[folded] == 1:  # `x` beside `X` are two
+                # The site's description gives this name to another column, so the
+                # file's own column of that name is hidden.
+                continue
+            elif counts[folded] == 1:
+                # A file with both `x` and `X` keeps them as two columns.
                 aliases[spellings.setdefault(folded, name)] = name
             else:
                 aliases[name] = name
@@ -51,7 +62,7 @@ def unify_names(
 
 
 def _match_described(file: TableFile, terms: dict[str, SiteColumn]) -> dict[str, str]:
-    """Maps the file's spelling of each described column to the study's name."""
+    """Maps the file's spelling of each described column to the scheme's name."""
     renamed, names = dict[str, str](), list(dict.fromkeys(file.names))
     for name, term in terms.items():
         own = term.own_name

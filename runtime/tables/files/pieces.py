@@ -1,5 +1,7 @@
-"""Reads row blocks for learning by sums: in float64, and in pieces that fit a cache.
+"""Reads blocks of rows in float64, and in pieces that fit the processor's cache.
 
+Learning by sums (`runtime/sums/`) reads all rows in every pass, and needs double
+precision. Blocks that are read for it are called *exact*. A block can be large, since
 Spark writes row groups of 128 MB. Decoding, converting and checking one as a whole
 would go through memory several times, and hold several copies.
 """
@@ -22,12 +24,12 @@ def make_exact(blocks: Sequence[RowBlock]) -> list[RowBlock]:
 def iter_pieces(
     block: RowBlock, columns: Sequence[str], width: int
 ) -> Iterator[tuple[RowBlock, slice]]:
-    """Yields a block as smaller ones, each with its rows in the block.
+    """Yields a block in pieces, each with the slice of the block's rows that it has.
 
     Args:
-        block: It is yielded whole unless it is exact.
-        columns: All that will be read from the pieces.
-        width: The numbers in a row, which decides the size of a piece.
+        block: The block to read. One that is small or not exact is yielded whole.
+        columns: All columns that will be read from the pieces.
+        width: How many numbers a row has, which decides the rows in a piece.
     """
     file, size = block.file, max(PIECE_VALUES // max(width, 1), 1)
     stored = list(file.find_stored(columns).values())

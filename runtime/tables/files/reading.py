@@ -1,8 +1,10 @@
 """Decides once, for all files of a table, how its columns are read.
 
-A column's role gives its kind: inputs and weights are numbers, and categories, groups
-and keys are names. The values of all files then decide the form, such as the decimal
-mark. The resulting `Reading` is saved with the run, and `predict` starts from it.
+The role that the user's scheme gives a column decides its *kind*. Inputs and weights
+are numbers, while categories, groups and keys are *names*, which stay text. The values
+of all files then decide the column's *form*, such as its decimal mark (`forms.py`). The
+resulting `Reading` is saved with the run, so that `predict` reads new rows alike.
+`open_table` is the entry point for training, and `open_new_rows` that for prediction.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -48,18 +50,21 @@ from diamond.runtime.tables.files.source import (
 from diamond.runtime.tables.rows.layout import is_unnamed, list_roles, may_have_classes
 from diamond.runtime.tables.wildcards import select_columns
 
-CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a class
+# This pattern finds targets such as `01` or `5%`, which would parse as numbers but are
+# the names of classes.
+CODE = r"^\s*0\d|[%$€£¥]"
 
 
 class Reading(NamedTuple):
-    """The decision on a table. It is saved as JSON, under these names.
+    """How a table's files are read. A run saves it as JSON, under these names.
 
     Attributes:
         dialects: Encoding, separator, header line and quotes of the text files, once
             for each way in which they are written.
         kinds: `ColumnType.kind` of each column in use.
         forms: The form of each column whose values depend on it.
-        is_described: Whether a site described the table. Saved only if so.
+        is_described: Whether a site's own description renamed or converted columns. The
+            key is saved only if it is true.
     """
 
     dialects: Sequence[Sequence[Any]] = ()
@@ -98,7 +103,9 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         return blocks, Reading()
     blocks = unify_names(blocks, spelled, get_columns(config))
     columns = list_columns(blocks)
-    if config.key is None:  # else other parties may have these columns
+    # In a join by `key`, these columns may be in the files of another party, so they
+    # are not required here.
+    if config.key is None:
         for name in tested:
             if (match := match_columns([name], columns, "where")[0]) != name:
                 raise DataError(f"`where` names `{name}`: write it as `{match}`")
@@ -110,7 +117,8 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         select_columns(config.inputs, columns) if is_listed(config.inputs) else others
     )
     inputs = [name for name in inputs if name != config.key and not config.text]
-    # Later roles take precedence. A name can be made from a number, but not vice versa.
+    # If a column has several uses, a later line overrides an earlier one. Numeric uses
+    # come last, because a name can be made from a number, but not the reverse.
     uses = dict.fromkeys(tested, "name") | _list_ranges(config)
     uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
@@ -135,7 +143,11 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
 
 
 def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType]:
-    """Returns how `within` reads its columns, even those that are categories too."""
+    """Returns the types in which `within` conditions read their columns.
+
+    A range needs numbers or times, even from a column that is otherwise read as the
+    names of a category.
+    """
     types, uses = blocks[0].file.types, _list_ranges(config)
     if names := {name: x for name, x in uses.items() if types[name].kind not in FORMS}:
         raw = _apply(blocks, Reading(), config)
@@ -145,6 +157,7 @@ def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType
 
 
 def _list_ranges(config: Table) -> dict[str, str]:
+    """Returns the use of each column of `within`: "time" for dates, or "range"."""
     return {
         each.column: "time"
         if isinstance(each.minimum or each.maximum, str)
@@ -162,7 +175,11 @@ def open_new_rows(
     names: Sequence[str],
     saved: Reading,
 ) -> tuple[list[RowBlock], list[RowBlock]]:
-    """Opens rows for inference, where `saved` settles what their files leave open.
+    """Opens rows to predict, and reads them as the `saved` reading of training did.
+
+    `numbers` and `names` are the model's numeric and categorical input columns. The new
+    files may be written in another way than those of training, so `saved` only settles
+    what their own contents leave open.
 
     Returns:
         The blocks with `numbers` converted, and the same blocks with text as written.
@@ -202,13 +219,15 @@ def open_new_rows(
         marks = {default} if default else known
         ambiguous = evidence[name].ambiguous
         if not saved.kinds and ambiguous and "," not in ambiguous[2]:
-            marks = marks or {"point"}  # the only mark in format 1
+            # A run of format 1 saved no reading, and knew only the decimal point.
+            marks = marks or {"point"}
         if form := choose_form(name, "numbers", "new", evidence[name], marks):
             forms[name] = form
     return _apply(blocks, Reading((), kinds, forms), config), blocks
 
 
 def _make_hints(config: Table, names: Iterable[str]) -> Hints:
+    """Returns what the settings say of the files, with the columns to expect."""
     separator = "\t" if config.separator == "tab" else config.separator
     if separator is not None and (len(separator.encode()) != 1 or separator in '"\r\n'):
         raise DataError(
@@ -223,6 +242,7 @@ def _make_hints(config: Table, names: Iterable[str]) -> Hints:
 
 
 def _apply(blocks: list[RowBlock], reading: Reading, config: Table) -> list[RowBlock]:
+    """Returns blocks that convert their columns as `reading` says."""
     first = blocks[0].file
     for name, term in first.described.items():
         if term.changes_unit and reading.kinds.get(name, "numbers") != "numbers":
@@ -243,6 +263,7 @@ def _apply(blocks: list[RowBlock], reading: Reading, config: Table) -> list[RowB
 
 
 def _list_dialects(blocks: Sequence[RowBlock]) -> list[tuple[Any, ...]]:
+    """Returns each distinct encoding, separator, header line and style of quotes."""
     dialects = (block.file.dialect for block in blocks)
     return list(dict.fromkeys(tuple(dialect[:4]) for dialect in dialects if dialect))
 
@@ -250,6 +271,7 @@ def _list_dialects(blocks: Sequence[RowBlock]) -> list[tuple[Any, ...]]:
 def _decide(
     blocks: list[RowBlock], uses: Mapping[str, str], config: Table, has_classes: bool
 ) -> Reading:
+    """Chooses the kind and the form of each column, given its use and its values."""
     kinds, evidence = {}, {}
     files = list_files(blocks)
     for name, use in uses.items():
@@ -290,7 +312,10 @@ def _decide(
 
 
 def _has_labels(block: RowBlock, name: str) -> bool:
-    """Returns whether a target is text by its type, or has codes such as `01`."""
+    """Returns whether a target holds names of classes, though they may look numeric.
+
+    That is so if a typed file stores it as text, or a CSV file has codes such as `01`.
+    """
     if not is_text(block.file.find_type(name)):
         return False
     if not block.file.is_csv:

@@ -45,9 +45,11 @@ R = TypeVar("R")
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
-HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # Spark's name for a missing value
+# Spark writes this in a directory's name for a missing value.
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 TYPICAL_COMPRESSION = 8
-# The formats, by file ending. Text may also have one of `COMPRESSIONS`.
+# These tables list the formats by file ending. A text file may also have one of the
+# endings in `COMPRESSIONS`.
 READERS: dict[str, Callable[[Path], BlockReader]] = {
     ".parquet": ParquetReader,
     ".arrow": open_arrow,
@@ -59,7 +61,7 @@ PARSERS: dict[str, Parser] = {
     **dict.fromkeys((".libsvm", ".svm"), parse_libsvm),
 }
 ENDINGS = (*READERS, *PARSERS, *foreign.ENDINGS)
-# What Hugging Face `datasets` saves beside the rows.
+# Hugging Face `datasets` saves these files beside the rows.
 METADATA_FILES = ("dataset_info.json", "dataset_dict.json", "state.json")
 NO_HINTS = Hints()
 
@@ -77,8 +79,10 @@ class TableFile(NamedTuple):
         is_converted: Whether `reader` reads a converted part.
         aliases: The file's own spelling of each column. Empty if all are the same.
         types: How the columns in use are read.
-        rules: Those of the format in which the run began, as they apply to the table.
-        is_exact: Whether it is read for learning by sums: in float64, and in pieces.
+        rules: The rules of the release under which the run began
+            (`data/old_formats.py`).
+        is_exact: Whether the file is read for learning by sums, which takes float64 and
+            reads in pieces (`pieces.py`).
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
         described: The columns whose name, codes or unit a site has described.
     """
@@ -104,7 +108,12 @@ class TableFile(NamedTuple):
 
     @property
     def has_cohort(self) -> bool:
-        """Whether it is read for sums, where weights and gaps decide on the rows."""
+        """Whether the rules of a statistical study apply to the file's rows.
+
+        A row of weight 0 is then left out, a row without a category may be, and means
+        are weighted. The rules hold for learning by sums, except in a run that began
+        before they existed.
+        """
         return self.is_exact and not self.rules.lacks_cohorts
 
     @property
@@ -118,7 +127,11 @@ class TableFile(NamedTuple):
         return [*(self.aliases or self.reader.schema.names), *self.constants]
 
     def list_missing(self, name: str, default: tuple[str, ...]) -> tuple[str, ...]:
-        """Returns what means missing in a column, once its codes are replaced."""
+        """Returns the texts that mean a missing value in a column.
+
+        A column with a site's own codes has none, since its missing values have become
+        null when the codes were replaced.
+        """
         if (term := self.described.get(name)) is None:
             return default
         return () if term.codes else translation.list_missing(term)
@@ -130,7 +143,11 @@ class TableFile(NamedTuple):
         return {n: own for n, own in names.items() if schema.get_field_index(own) >= 0}
 
     def find_type(self, name: str, *, in_file: bool = False) -> pa.DataType:
-        """Returns a column's stored type, or null. `in_file` ignores directories."""
+        """Returns the type of a column before any text is parsed.
+
+        A column that the file lacks has the null type. With `in_file`, so does one that
+        only the name of a partition directory supplies.
+        """
         if (term := self.described.get(name)) and term.codes:
             return translation.find_coded_type(term)
         if name in self.constants and not in_file:
@@ -138,7 +155,8 @@ class TableFile(NamedTuple):
         schema = self.reader.schema
         indices = schema.get_all_field_indices(self.aliases.get(name, name))
         dtype = schema.field(indices[0]).type if indices else pa.null()
-        return getattr(dtype, "storage_type", dtype)  # of an extension type
+        # An extension type counts as the plain type that stores it.
+        return getattr(dtype, "storage_type", dtype)
 
 
 class RowBlock(NamedTuple):
@@ -149,7 +167,7 @@ class RowBlock(NamedTuple):
         position: Index of the block within `file.reader`.
         num_rows: Number of rows that the block shows.
         is_held_out: Whether the block comes from a file reserved for evaluation.
-        kept: Which of the stored rows it shows, if not all.
+        kept: A mask of the stored rows that the block shows, or None if it shows all.
     """
 
     file: TableFile
@@ -159,14 +177,14 @@ class RowBlock(NamedTuple):
     kept: pa.BooleanArray | None = None
 
     def keep(self, rows: Any) -> "RowBlock":
-        """Returns a block that shows those of the stored rows that a mask marks."""
+        """Returns a block that shows only the stored rows that a mask marks."""
         kept = pa.array(rows)
         return self._replace(
             num_rows=kept.true_count, kept=kept if kept.false_count else None
         )
 
     def retype(self, types: Mapping[str, ColumnType]) -> "RowBlock":
-        """Returns a block that converts only these columns, and in this way."""
+        """Returns a block that converts only the columns in `types`, to those types."""
         return self._replace(file=self.file._replace(types=types))
 
     def read(self, columns: Sequence[str]) -> pa.Table:
@@ -192,12 +210,14 @@ class RowBlock(NamedTuple):
         for name in columns:
             if name in stored:
                 column = table[stored[name]]
-            else:  # JSON Lines may omit a key throughout a file
+            else:
+                # The column comes from a partition directory, or is a key that this
+                # file of JSON Lines omits.
                 value = constants.get(name, pa.scalar(None))
                 column = pa.chunked_array([pa.repeat(value, num_stored)])
             if isinstance(column.type, pa.BaseExtensionType):
                 column = pa.chunked_array([chunk.storage for chunk in column.chunks])
-            if column.type == pa.string_view():  # which Arrow cannot filter
+            if column.type == pa.string_view():  # Arrow cannot filter this type.
                 column = column.cast(pa.string())
             if self.kept is not None:
                 column = column.filter(self.kept)
@@ -221,14 +241,14 @@ class RowBlock(NamedTuple):
         return self.file.first_row + sum(self.file.reader.block_sizes[: self.position])
 
     def locate(self, row: int) -> str:
-        """Names the file and the line, or else the one-based number, of a row."""
+        """Returns the place of a row for a message, such as `a.csv, line 7`."""
         path, dialect = self.file.path, self.file.dialect
         if self.kept is not None:
             row = np.flatnonzero(self.kept)[row]
         row = self.first_row + int(row)
         if self.file.sheet_rows:
             return f"{path}, row {self.file.sheet_rows[row]:,}"
-        with contextlib.suppress(*READ_ERRORS):  # the file may be gone by now
+        with contextlib.suppress(*READ_ERRORS):  # The file may be gone by now.
             if dialect and (line := find_line(path, dialect, row)):
                 return f"{path}, line {line:,}"
         return f"{path}, row {row + 1:,}"
@@ -242,7 +262,7 @@ class RowBlock(NamedTuple):
         """Re-raises a `ValueError` as a `DataError` that names the file and column."""
         try:
             yield
-        except DataError:  # already names the file
+        except DataError:  # That error already names the file.
             raise
         except ValueError as error:
             raise DataError(f"{self.file.path}: column `{column}` {error}") from error
@@ -264,7 +284,7 @@ def open_blocks(
         root: Base directory for `pattern` and the cache.
         pattern: Glob pattern or directory name.
         log: Receives a message when a large text file is converted.
-        hints: What is known of the dialect of text files.
+        hints: What the scheme says of how the files are written.
         is_held_out: Whether to mark the blocks as evaluation data.
 
     Raises:
@@ -313,7 +333,7 @@ def open_blocks(
         RowBlock(file, position, num_rows, is_held_out)
         for file in files
         for position, num_rows in enumerate(file.reader.block_sizes)
-        if num_rows  # Spark writes a file for an empty partition, too
+        if num_rows  # Spark writes a file for an empty partition, too.
     ]
 
 
@@ -364,7 +384,8 @@ def _parse_value(text: str) -> pa.Scalar:
     """
     text = urllib.parse.unquote(text)
     for parse in (int, datetime.date.fromisoformat):
-        # Require an exact round trip, so that an ID such as `007` stays a string.
+        # The value must print as it was written, so that an ID such as `007` stays a
+        # string.
         with contextlib.suppress(ValueError):
             if str(parse(text)) == text:
                 return pa.scalar(parse(text))
@@ -390,6 +411,6 @@ def list_paths(blocks: Sequence[RowBlock]) -> list[Path]:
 
 
 def map_in_threads(function: Callable[[T], R], values: Iterable[T]) -> Iterator[R]:
-    """Like `map`, but in parallel. It preserves the order."""
+    """Works like `map` and keeps its order, but calls the function in threads."""
     with ThreadPoolExecutor() as pool:
         yield from pool.map(function, values)

@@ -1,7 +1,8 @@
 """Parses the text formats: CSV, JSON Lines and libsvm.
 
-Each parser takes complete records in UTF-8. CSV gives text only, because a column's
-type is decided for all files together, in `reading`.
+Each parser takes a `Part`, which holds complete records in UTF-8. A record is the text
+of one row, and may span lines if a value is quoted. The CSV parser gives every column
+as text, because `reading.py` decides a column's type for all files together.
 """
 
 import codecs
@@ -25,14 +26,16 @@ from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, 
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
 MAX_ROW_BYTES = 64 * 2**20
-MAX_SUMMARY_ROWS = 3  # totals may be followed by a mean or a note
+# A row of totals is sought among this many last rows, since a mean or a note may follow
+# it.
+MAX_SUMMARY_ROWS = 3
 TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt):?", re.IGNORECASE)
 NUMBER = re.compile(r" *-?\d+([.,]\d+)?\s*")
 QUOTE_ADVICE = "close it, or set `quotes = none` if quotation marks are ordinary text"
 
 
 class Part(NamedTuple):
-    """Consecutive records of a file, in UTF-8, with the line of the first."""
+    """Consecutive records of a file in UTF-8, with the line number of the first."""
 
     path: Path
     dialect: Dialect
@@ -49,7 +52,7 @@ Parser = Callable[[Part], pa.Table]
 
 
 def count_lines(data: bytes) -> int:
-    """Counts line ends of any system."""
+    """Counts line ends, whether they are those of Unix, Windows or old Macs."""
     num_returns = data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0
     return data.count(b"\n") + num_returns
 
@@ -93,7 +96,10 @@ def _has_quotes(part: Part) -> bool:
 
 
 def _match_text(dialect: Dialect, stops: str = "") -> str:
-    """Returns a regular expression for text in which every quote closes."""
+    """Returns a regular expression for text in which every quoted value is closed.
+
+    The match ends at any character in `stops` that stands outside quotes.
+    """
     value = match_value(dialect.separator, dialect.quotes)
     inside = rf"[^{re.escape(dialect.separator)}\r\n]"
     padded = rf"(?<={re.escape(dialect.separator)} )(?:{value})|"
@@ -102,6 +108,7 @@ def _match_text(dialect: Dialect, stops: str = "") -> str:
 
 
 def _find_last_record_end(part: Part) -> int:
+    """Returns the offset after the last complete record, or 0 if there is none."""
     newline = "\n" if b"\n" in part.data else "\r"
     if not _has_quotes(part):
         return part.data.rfind(newline.encode()) + 1
@@ -171,10 +178,12 @@ def parse_csv(part: Part) -> pa.Table:
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: mend or delete it, or set `separator`, `header` or `quotes`",
         ) from error
-    if dialect.separator == UNSPLIT:  # Each text gets a prediction, even if empty.
+    # In a file of only free text, an empty line is a row and gets a prediction too.
+    if dialect.separator == UNSPLIT:
         return table.rename_columns(list(dialect.columns))
     table = _drop_rows(table, [""] * len(names))
-    if dialect.header and len(names) > 1:  # files that were concatenated
+    # Files that were concatenated repeat their header.
+    if dialect.header and len(names) > 1:
         table = _drop_rows(table, dialect.columns)
     if _has_quotes(part):
         _check_swallowed_rows(part, table)
@@ -194,7 +203,11 @@ def _drop_rows(table: pa.Table, cells: Sequence[str]) -> pa.Table:
 
 
 def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
-    """Refuses a quoted value that is really the rows between two stray marks."""
+    """Refuses a quoted value that is really several rows between two stray quotes.
+
+    Such a value has as many separators as whole rows would have. It is refused if its
+    lines also have numbers in the columns where the row around it has them.
+    """
     separator, width = part.dialect.separator, table.num_columns
     for index, column in enumerate(table.columns):
         breaks = pc.count_substring(column, "\n")
@@ -232,14 +245,15 @@ def check_totals(part: Part, table: pa.Table) -> None:
 
 def parse_json_lines(part: Part) -> pa.Table:
     """Parses one JSON object per line, or one array of objects."""
-    # Parse in a single chunk, so that types are inferred from all rows.
+    # The text is parsed as a single chunk, so that types are inferred from all rows.
     options = pyarrow.json.ReadOptions(use_threads=False, block_size=len(part.data) + 1)
     with contextlib.suppress(pa.ArrowInvalid):
         table = pyarrow.json.read_json(pa.BufferReader(part.data), options)
         floats = [each for each in table.columns if each.type == pa.float64()]
         if any((pc.max(pc.abs(each)).as_py() or 0) >= 2**63 for each in floats):
             raise pa.ArrowInvalid("a long ID would be rounded")
-        # pyarrow takes text for times where it can, but names must stay as written.
+        # pyarrow converts text that looks like a time, but a category must stay as it
+        # is written. Such columns are therefore parsed again as text.
         times = [f.name for f in table.schema if pa.types.is_timestamp(f.type)]
         if not times:
             return table
@@ -247,7 +261,8 @@ def parse_json_lines(part: Part) -> pa.Table:
         as_text = pyarrow.json.ParseOptions(explicit_schema=schema)
         again = pyarrow.json.read_json(pa.BufferReader(part.data), options, as_text)
         return again.select(table.column_names)
-    # Python's parser also takes `NaN` and mixed types, and tells the line of an error.
+    # Python's slower parser takes over where pyarrow fails. It accepts `NaN` and mixed
+    # types, and tells the position of an error.
     is_array = part.data.lstrip().startswith(b"[")
     records: list[dict[str, Any]] = []
     offset = 0
@@ -295,7 +310,7 @@ def parse_libsvm(part: Part) -> pa.Table:
         >>> table["features"].to_pylist()
         [{'type': 0, 'size': 2, 'indices': [1], 'values': [0.5]}]
     """
-    from sklearn.datasets import load_svmlight_file  # slow to import
+    from sklearn.datasets import load_svmlight_file  # scikit-learn is slow to import.
 
     matrix, labels = load_svmlight_file(io.BytesIO(part.data), zero_based=False)
     num_rows, width = matrix.shape
@@ -303,7 +318,7 @@ def parse_libsvm(part: Part) -> pa.Table:
     indices = pa.array(matrix.indices.astype(np.int32))
     features = pa.StructArray.from_arrays(
         [
-            pa.array(np.zeros(num_rows, np.int8)),  # type 0 means sparse
+            pa.array(np.zeros(num_rows, np.int8)),  # Type 0 means sparse.
             pa.array(np.full(num_rows, width, np.int32)),
             pa.ListArray.from_arrays(offsets, indices),
             pa.ListArray.from_arrays(offsets, pa.array(matrix.data)),

@@ -1,4 +1,10 @@
-"""Converts a column from a site's own codes and units to those of the study."""
+"""Converts a column from a site's own codes and units to those of the study.
+
+The sites of a study share one scheme, but one may code sex as 1 and 2 where the scheme
+has `f` and `m`, or measure in pounds. Its description of its data
+(`tables/description.py`) has a `SiteColumn` for each such column. `RowBlock.read`
+applies these functions whenever it reads one.
+"""
 
 from collections.abc import Callable
 
@@ -37,16 +43,18 @@ def find_coded_type(term: SiteColumn) -> pa.DataType:
 def replace_codes(
     column: pa.ChunkedArray, term: SiteColumn, locate: Callable[[int], str]
 ) -> pa.ChunkedArray:
-    """Gives missing codes as null, and other codes as the study's values.
+    """Replaces a site's codes by the study's values, and missing values by null.
 
     Raises:
-        DataError: If a code has no meaning, or several. `locate` names its row.
+        DataError: If a code has no meaning, or several. The message gets the row's
+            place from `locate`.
     """
     names = ColumnType("names", "", list_missing(term))
     if not term.codes:
         if not (term.missing_values and is_text(column.type)):
             return column
-        # Unlike `if_else`, a filter keeps the order of a dictionary.
+        # Unlike `if_else`, a filter keeps the declared order of a dictionary column's
+        # values.
         mask = pc.if_else(names.strip(column).is_null(), None, True)
         return column.filter(mask, null_selection_behavior="emit_null")
     if pa.types.is_floating(column.type):
@@ -87,7 +95,8 @@ def convert_unit(column: pa.ChunkedArray, term: SiteColumn) -> pa.ChunkedArray:
     own = column.cast(pa.float64(), safe=False).to_numpy()
     with np.errstate(all="ignore"):
         exact = (own + term.shift) * term.factor / term.divisor
-        # 0.29 * 100 is just below 29, and so on the wrong side of a bound or a band.
+        # The result is rounded, because 0.29 * 100 is just below 29 in floating point,
+        # and would fall on the wrong side of a bound at 29.
         scale = 10 ** (SIGNIFICANT_DIGITS - np.ceil(np.log10(np.abs(exact))))
         rounded = np.round(exact * scale) / scale
     numbers = np.where(np.isfinite(rounded), rounded, exact)

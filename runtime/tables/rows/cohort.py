@@ -1,7 +1,10 @@
-"""Leaves out the rows that `where`, `missing = drop` or a weight of 0 exclude.
+"""Chooses a table's *cohort*: the rows that a run uses.
 
-The result is blocks that show only their kept rows, so levels, means and the held-out
-split come from those. A block remembers one bit for each row.
+A row is left out if it fails a condition of the scheme's `where`, or if it has a *gap*,
+which is a missing value, under `missing = drop`. In learning by sums a weight of 0
+leaves it out too. The result is blocks that show only their kept rows, so categories,
+means and the held-out split come from those. A block needs one bit for each row to
+remember the choice.
 """
 
 from collections import Counter
@@ -37,7 +40,8 @@ class Verdict(NamedTuple):
     """Why rows of a block are left out.
 
     Attributes:
-        failures: `bool[conditions, rows]`. A last condition is a weight that is not 0.
+        failures: `bool[conditions, rows]`, true where a row fails a condition of
+            `where`. One further line at the end marks the rows of weight 0.
         has_gap: Whether a row lacks a required value.
         gaps: The number of gaps in each column, in rows that no condition rules out.
     """
@@ -47,21 +51,26 @@ class Verdict(NamedTuple):
     gaps: Counter[str]
 
     def count_left_out(self, rows: Mask | slice) -> Counter[str]:
-        """Counts those of some rows that are left out, under the keys of a `Flow`."""
+        """Counts how many of `rows` fail a condition, and how many others have a gap.
+
+        The keys are those of a `Flow` (`data/sites/flow.py`).
+        """
         fails = np.asarray(self.failures.any(axis=0))
         masks = {"filtered_out": fails, "incomplete": self.has_gap & ~fails}
         return Counter({key: int(np.sum(x[rows])) for key, x in masks.items()})
 
 
 class Cohort(NamedTuple):
-    """The choice of a table's rows.
+    """All rows of a table, with the rules that decide which of them are used.
 
     Attributes:
         config: Table settings.
         blocks: All rows of the table.
-        required: The columns in which a gap leaves a row out, each with its width.
-        ranges: How `within` reads its columns, which may otherwise be names.
-        is_weighted: Whether a weight counts as so many rows, and hence 0 as none.
+        required: The columns in which a gap leaves a row out, each with its vector
+            length or 0.
+        ranges: The types in which `within` conditions read their columns.
+        is_weighted: Whether a weight counts as so many rows, so that a weight of 0
+            leaves a row out.
         left_out: The sum of `count_left_out` over all rows.
     """
 
@@ -73,7 +82,7 @@ class Cohort(NamedTuple):
     left_out: Mapping[str, int] = {}
 
     def judge(self, block: RowBlock) -> Verdict:
-        """Tests one of `blocks`, or raises `DataError`."""
+        """Finds the rows of a block that are left out, or raises `DataError`."""
         config, ranged = self.config, block.retype(self.ranges)
         failures = np.zeros((len(config.where) + 1, block.num_rows), bool)
         for index, condition in enumerate(config.where):
@@ -151,16 +160,22 @@ def choose_rows(
 
 
 def drops_categories(config: Table, model: object) -> bool:
-    """Returns whether rows without a category go, lest they become the reference."""
+    """Returns whether rows with a missing category are left out under `mean`.
+
+    Such a row is encoded as all zeros. A regression would take it for the reference
+    level, with which it compares all other values of the category.
+    """
     return config.missing == "mean" and find_model_entry(model).has_references
 
 
 def find_unmatched(
     cohort: Cohort, kept: Sequence[RowBlock], log: LogFn
 ) -> dict[int, str]:
-    """Returns an error for each value of `among` or `event_class` that no row has.
+    """Returns an error message for each value that the scheme names and no row has.
 
-    Another site may have it. The keys number the values in the same way at all sites.
+    The values are those of `among` conditions and of `event_class`. The errors are not
+    raised here, because another site may have the value. The keys number the values in
+    the same way at all sites, so that sites can compare what they lack.
     """
     config, errors = cohort.config, list[str | None]()
     for each in config.where:
@@ -180,6 +195,11 @@ def _seek_values(
     values: Sequence[Value],
     log: LogFn,
 ) -> Iterator[str | None]:
+    """Yields for each of `values` an error message if no row has it, or else None.
+
+    It also warns of texts that differ from a value only in case, and of an event column
+    with several values that would all count as censored.
+    """
     columns = (read_strings(block.read_column(name)).unique() for block in blocks)
     names = pa.chunked_array(columns).unique().drop_null().to_pylist()
     wanted = list(map(normalize_value, values))
@@ -209,7 +229,7 @@ def _seek_values(
 def describe_unmatched(
     setting: str, name: str, value: Value, names: Sequence[str]
 ) -> str:
-    """Says that a column with the values `names` lacks a value of the scheme."""
+    """Returns the error message for a value that is not among a column's `names`."""
     text = format_value(value)
     listing = ", ".join(f"`{shorten(each)}`" for each in names[:5])
     advice = f"choose a value such as {listing}" if names else "the column is empty"

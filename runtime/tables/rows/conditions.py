@@ -1,4 +1,8 @@
-"""Tests the rows of a block against the conditions of `where`."""
+"""Tests the rows of a block against the conditions of a table's `where`.
+
+`among` lists the values that a column may have, and `within` gives a range of numbers
+or dates. With `exclude`, either one keeps the other rows instead.
+"""
 
 import datetime
 from collections.abc import Iterable
@@ -18,9 +22,10 @@ EPOCH = datetime.date(1970, 1, 1)
 
 
 def mark_failures(block: RowBlock, condition: Within | Among) -> Mask:
-    """Returns the rows that fail a condition. As in R, a gap is among no values.
+    """Returns a mask of the rows that fail a condition.
 
-    A gap neither meets nor fails a range, so the caller must treat it as incomplete.
+    As with R's `%in%`, a missing value is not among any listed values. It neither meets
+    nor fails a range, so the caller must treat such a row as incomplete.
     """
     if isinstance(condition, Among):
         is_among = mark_values(block, condition.column, condition.values)
@@ -35,7 +40,7 @@ def mark_failures(block: RowBlock, condition: Within | Among) -> Mask:
 
 
 def mark_values(block: RowBlock, name: str, values: Iterable[Value]) -> Mask:
-    """Returns the rows that have one of some values."""
+    """Returns a mask of the rows whose value in column `name` is one of `values`."""
     with block.wrap_errors(name):
         column = read_strings(block.read_column(name))
     return mark_names(
@@ -44,17 +49,20 @@ def mark_values(block: RowBlock, name: str, values: Iterable[Value]) -> Mask:
 
 
 def mark_gaps(column: pa.ChunkedArray) -> Mask:
-    """Returns the rows without a value."""
+    """Returns a mask of the rows whose value is null or NaN."""
     return np.array(column.is_null(nan_is_null=True).to_numpy())
 
 
 def _mark_range(column: pa.ChunkedArray, condition: Within) -> Mask:
+    """Returns a mask of the values within a range, which includes both bounds."""
     if not isinstance(condition.minimum or condition.maximum, str):
-        # A stored float32 of 0.1 is more than the float64, and yet at most 0.1.
+        # A float32 column is compared in float32. Widened to float64, its 0.1 would
+        # exceed a bound of 0.1.
         is_narrow = column.type == pa.float32()
         values = read_numbers(column, np.float32 if is_narrow else np.float64)
     elif pa.types.is_date(column.type) or pa.types.is_timestamp(column.type):
-        # Whole days, so that the evening of the last one is within the range.
+        # Times are cut to whole days, so that the evening of the last day is within the
+        # range.
         values = column.cast(pa.date32(), safe=False).cast(pa.int32()).to_numpy()
     else:
         raise ValueError(f"has type {column.type}, but `within` compares it with dates")

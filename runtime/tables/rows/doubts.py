@@ -1,4 +1,9 @@
-"""Finds what a table probably does not mean as it is read. Each doubt is a warning."""
+"""Finds likely mistakes in a table that can nevertheless be read.
+
+Examples are a column of row numbers among the inputs, a last row that holds totals, and
+two spellings of one category. Each could also be intended, so these functions only
+yield the text of a warning.
+"""
 
 import itertools
 import re
@@ -15,7 +20,8 @@ from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
 ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
-# The search for totals begins with this corner of a file.
+# The search for a row of totals reads a whole column only if its last value is the
+# largest among these last rows. It tries only the first numeric columns.
 NUM_LAST_ROWS, NUM_FIRST_COLUMNS = 1000, 8
 MIN_SUMMANDS = 3
 
@@ -48,14 +54,15 @@ def list_row_doubts(
 
 
 def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
-    """Returns whether a column's last value stands out, and is the sum of the rest."""
+    """Returns whether a column's last value is its largest, and the sum of the rest."""
     file = blocks[-1].file
     last = blocks[-1] if name in file.described else blocks[-1].retype({})
     column = last.read_column(name)[-NUM_LAST_ROWS:]
     if is_text(column.type):
         column = file.types[name].convert(column)
     sizes = np.abs(np.nan_to_num(read_numbers(column)))
-    if sizes[-1] <= sizes[:-1].max(initial=0):  # saves reading all of an ordinary file
+    # This test saves reading all of an ordinary file.
+    if sizes[-1] <= sizes[:-1].max(initial=0):
         return False
     total, num_summands, num_largest = 0.0, -1, 0
     for block in blocks:
@@ -63,13 +70,18 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
         total += values.sum(dtype=np.float64)
         num_summands += int(np.count_nonzero(values))
         num_largest += int(np.count_nonzero(np.abs(values) >= sizes[-1]))
-    # A spreadsheet sums before it rounds.
+    # The sum may be slightly off, since a spreadsheet adds up values before it rounds
+    # them.
     is_sum = np.isclose(total - values[-1], values[-1], rtol=1e-3, atol=0)
     return bool(is_sum) and num_largest == 1 and num_summands >= MIN_SUMMANDS
 
 
 def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
-    """Yields a warning for names that are probably not meant as written."""
+    """Yields warnings about the values of categories and classes.
+
+    A warning is given for values that look alike, for a word such as `NA` that counts
+    as a value, and for a class that only held-out rows have.
+    """
     vocabularies = dict(zip(layout.categories, stats.categories, strict=True))
     if layout.has_text_target:
         vocabularies[layout.target] = tuple(value for value, _ in stats.target_counts)
@@ -89,7 +101,8 @@ def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
             )
     untrained = [value for value, count in stats.target_counts if not count]
     is_whole = layout.has_text_target or not any(value % 1 for value in untrained)
-    if untrained and is_whole:  # fractions are probabilities
+    # Targets with fractions are probabilities, and not classes.
+    if untrained and is_whole:
         names = [shorten(str(value).removesuffix(".0")) for value in untrained[:3]]
         yield (
             f"`{layout.target}` has {join_words(names, 'and')} only in held-out rows, "

@@ -113,7 +113,8 @@ def choose_class_encoding(
     if targets[0] < 0:
         return ClassEncoding(len(targets), targets)
     if targets[-1] >= num_rows:
-        if isinstance(loss, PluginLoss):  # presumably a regression on whole numbers
+        # The user's own loss is presumably a regression on whole numbers.
+        if isinstance(loss, PluginLoss):
             return ClassEncoding()
         raise DataError(
             f"the classes of `{name}` range up to {targets[-1]:,.0f}, but there are "
@@ -150,7 +151,8 @@ class ExampleReader:
         self._roles = roles
         layout, stats = encoder.layout, encoder.stats
         self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
-        # The exact blocks that have been read, each with its held-out rows as bits.
+        # In learning by sums, every pass reads every block. This dict has the blocks
+        # that were read and checked once, each with a bit mask of its held-out rows.
         self._checked: dict[int, NDArray[np.uint8]] = {}
         self.class_encoding = ClassEncoding()
         if layout.has_classes:
@@ -161,7 +163,9 @@ class ExampleReader:
                 loss,
                 sys.maxsize if self.is_exact else stats.num_rows,
             )
-            if self.is_exact:  # A class index that never occurs would have no solution.
+            # Learning by sums numbers only the classes that occur, since a class
+            # without rows would have no finite coefficients.
+            if self.is_exact:
                 self.class_encoding = ClassEncoding(len(targets), targets)
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
 
@@ -181,7 +185,7 @@ class ExampleReader:
         self.fingerprint = Fingerprint(
             hash_file_ends(blocks, root) | get_digests(encoder.config),
             files={make_digest_key(p, root): x for p, x in self._checksums.items()},
-            # Saved with the run for inference, so these keys must not change.
+            # A run saves this dict for inference, so its keys must not change.
             preprocessing={
                 "layout": layout,
                 "survey": stats._replace(target_counts=()),
@@ -223,6 +227,9 @@ class ExampleReader:
     def read(self, block_index: int) -> tuple[Batch, NDArray[np.bool_]]:
         """Reads and encodes one block.
 
+        The inputs `x` are *compact*: each category is still one index, which
+        `InputEncoder.expand` later turns into one-hot columns.
+
         Returns:
             The examples (`x` in compact rows, and `y` and optional weights of
             shape `[rows]`) and a boolean mask of the held-out rows.
@@ -238,10 +245,14 @@ class ExampleReader:
     def iter_pieces(
         self, block_index: int
     ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
-        """Yields the result of `read` in pieces, if the block is exact, or whole."""
+        """Yields the result of `read` in pieces.
+
+        Only a block that is read for learning by sums has more than one piece.
+        """
         config, layout, stats, _, text = self.encoder
         block = self.blocks[block_index]
-        # Later passes rely on the first, since a block notices that its file changed.
+        # Later passes skip the checks of the first. That is safe because reading a
+        # block fails if its file has changed.
         if is_checked := block_index in self._checked:
             bits = self._checked[block_index]
             is_held_out = np.unpackbits(bits, count=block.num_rows).view(bool)
@@ -253,11 +264,14 @@ class ExampleReader:
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = read_features(piece, layout), self._read_targets(piece)
-            # Checksum the raw values: imputation and scaling depend on other blocks.
+            # The checksum covers the raw values, because imputation and scaling depend
+            # on other blocks.
             if not self.is_exact:
                 raw = b"\0".join(text.read(piece)) if text else numbers.data
                 check(raw, targets.data)
-            elif not is_checked:  # A CRC would take as long as decoding.
+            elif not is_checked:
+                # Sums of the values' bits serve as the checksum, since a CRC would take
+                # as long as decoding the block.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
             is_finite = is_checked and config.missing != "mean"
@@ -266,7 +280,8 @@ class ExampleReader:
             batch |= self._roles.read(piece, block_index, rows)
             if config.weight:
                 weights = read_weights(piece, config.weight)
-                # Normalize to mean 1, so that the loss remains a plain mean.
+                # The weights are scaled to a mean of 1, so that the loss remains a
+                # plain mean.
                 mean_weight = stats.total_weight / stats.num_train
                 batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
             yield batch, is_held_out[rows]
@@ -275,6 +290,7 @@ class ExampleReader:
             self._checked[block_index] = np.packbits(is_held_out)
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:
+        """Returns a block's class indices or numbers, or zeros without a target."""
         name, values = self.encoder.layout.target, self.class_encoding.values
         if not name:
             return np.zeros(block.num_rows, self.dtype)

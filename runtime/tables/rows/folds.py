@@ -1,4 +1,9 @@
-"""Gives the values that a table's `fold` chooses one name, the same at every site."""
+"""Merges chosen values of a category into the single value `other`.
+
+A table's `fold` setting lists the values to merge, or with `exclude` those to keep.
+Users fold rare values, which a model could not estimate and a site may not disclose.
+The scheme makes the choice, so all sites fold alike.
+"""
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -21,7 +26,7 @@ def is_folded(config: Table, name: str) -> bool:
 
 
 def fold_column(config: Table, name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Returns a column of names, with `OTHER` for the chosen ones. Gaps stay gaps."""
+    """Replaces the chosen values of a column by `OTHER`. Missing values stay null."""
     for each in config.fold:
         assert isinstance(each, Among)
         if select_columns([each.column], [name]):
@@ -36,7 +41,7 @@ def fold_column(config: Table, name: str, column: pa.ChunkedArray) -> pa.Chunked
 def fold_stats(
     config: Table, layout: ColumnLayout, stats: TableStats, is_exact: bool, log: LogFn
 ) -> TableStats:
-    """Returns the statistics of the folded table, or raises `DataError`."""
+    """Returns the statistics with folded categories, or raises `DataError`."""
     levels = dict(zip(layout.categories, stats.categories, strict=True))
     for each in config.fold:
         assert isinstance(each, Among)
@@ -51,7 +56,9 @@ def fold_stats(
                     )
                     log(warning)
             column = fold_column(config, name, pa.chunked_array([levels[name]]))
-            # Listing it always tells nothing, but sums cannot fit an empty level.
+            # `OTHER` is listed even if no row has it, so that the list does not reveal
+            # whether the site has rare values. Learning by sums is the exception, since
+            # it cannot fit a value without rows.
             always = () if is_exact else (OTHER,)
             levels[name] = tuple(sorted({*column.to_pylist(), *always}))
     return stats._replace(categories=tuple(levels.values()))

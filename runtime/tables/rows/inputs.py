@@ -75,7 +75,10 @@ class InputEncoder(NamedTuple):
         *,
         is_finite: bool = False,
     ) -> Floats:
-        """Returns compact rows: texts, or numbers and the index of each category.
+        """Returns the inputs of a block in compact form, which `expand` completes.
+
+        A compact row has the scaled numbers, followed by one index or hash for each
+        category. For a column of free text, it is the text.
 
         Args:
             block: Rows to encode. Their categorical columns are read here.
@@ -91,7 +94,7 @@ class InputEncoder(NamedTuple):
         if not is_finite:
             self._fill_missing(block, numbers)
         if self.config.scale == "standard":
-            stddevs = self.stats.stddevs  # 0 for a constant column
+            stddevs = self.stats.stddevs  # A constant column has 0, and is not divided.
             numbers -= np.array(self.stats.means, numbers.dtype)
             numbers /= np.where(stddevs > 0, stddevs, 1).astype(numbers.dtype)
         elif self.config.scale == "limits":
@@ -114,7 +117,7 @@ class InputEncoder(NamedTuple):
             codes = pc.index_in(column, value_set=pa.array(values, pa.string()))
             # Missing and unseen values get the code -1, and hence a row of zeros.
             matrices.append(codes.fill_null(-1).to_numpy().astype(np.float32)[:, None])
-        # Avoid copying the matrix if there is nothing to append.
+        # Without categories the matrix is returned as it is, which saves a copy.
         return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
 
     def _list_limits(self) -> NDArray[np.float64]:
@@ -172,19 +175,23 @@ class InputEncoder(NamedTuple):
             row, feature_index = np.argwhere(is_refused)[0]
             name = self.layout.find_column(feature_index)
             raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
-        # Under `drop` only new rows have gaps, and their outputs are discarded.
+        # Under `missing = drop`, only rows to predict can have missing values here.
+        # Their outputs are discarded, so any filler will do.
         means = np.array(self.stats.means or 1.0, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 
 
 def _hash_categories(name: str, column: pa.ChunkedArray) -> Floats:
     """Returns a hash of each value and the column's name, as the bits of a float32."""
-    if may_contain(column, b":"):  # A time has as many zeros as its file's unit needs.
+    # Arrow prints a time with as many zeros as its file's unit has. They are removed,
+    # so that the same time has the same hash in all files.
+    if may_contain(column, b":"):
         date, time = r"^(\d{4}-\d\d-\d\d)", r"( \d\d:\d\d:\d\d)(?:(\.\d*[1-9])|\.)0*"
         column = pc.replace_substring_regex(column, date + time, r"\1\2\3")
         column = pc.replace_substring_regex(column, date + " 00:00:00$", r"\1")
     hashes = hash_values(column).astype(np.int64) ^ zlib.crc32(name.encode())
-    # Higher bit patterns are infinity and NaNs, which a copy need not preserve.
+    # The remainder avoids the bit patterns of infinity and NaN, which a copy need not
+    # preserve.
     return (hashes % 0x7F800000).astype(np.int32).view(np.float32)
 
 
@@ -214,8 +221,9 @@ def read_new_rows(
     Args:
         encoder: The preprocessing of training.
         blocks: The new rows, with their categories as they are stored.
-        kinds: How training read each column. Empty for a run of format 1.
-        unseen: Is increased by the number of unseen values in each column.
+        kinds: The kind in which training read each column. It is empty for a run of
+            format 1, which began under the first release.
+        unseen: A counter, to which the number of unseen values in each column is added.
         needs_categories: Whether training left out the rows without a category.
 
     Returns:
@@ -228,15 +236,19 @@ def read_new_rows(
     vocabularies = dict(zip(layout.categories, encoder.stats.categories, strict=True))
 
     def read_names(block: RowBlock, name: str) -> pa.ChunkedArray:
+        """Reads a category, with its values spelled as training knew them."""
         with block.wrap_errors(name):
             column = block.read_column(name)
             is_typed, column = not is_text(column.type), read_strings(column)
         known = {value: value for value in vocabularies[name]}
-        if is_typed:  # the number 1 is also the name `1.0`
+        # A stored number 1 also matches a category that training knew as `1.0`.
+        if is_typed:
             known = {guess_name(v) or v: v for v in known if v} | known
         is_format_1 = name not in kinds
         word = HIVE_NULL if name in block.file.constants else block.file.is_csv and "NA"
-        if is_format_1 and word in known:  # it took the words of Spark and R for names
+        # A run of format 1 took Spark's and R's words for a missing value as ordinary
+        # categories.
+        if is_format_1 and word in known:
             column = column.fill_null(word)
         texts = pa.chunked_array([column.unique().drop_null()])
         missing = block.file.list_missing(name, missing_values)
@@ -246,11 +258,14 @@ def read_new_rows(
             is_as_trained = kinds.get(name) == "names" or (
                 is_typed and encoder.is_hashed
             )
-            if not is_as_trained:  # training saw `01` as the number 1
+            # Training guessed the column's type, so it saw `01` as the number 1.
+            if not is_as_trained:
                 guess = names[index] and guess_name(names[index])
                 spellings = [text, names[index], f"{text} 00:00:00", guess]
                 if is_format_1 and not guess and encoder.config.missing == "refuse":
-                    spellings.append(text)  # unseen, since it took no text for missing
+                    # Format 1 took no text as missing, so this one counts as an unseen
+                    # category.
+                    spellings.append(text)
             names[index] = next(
                 (known[s] for s in spellings if s in known), spellings[-1]
             )

@@ -31,7 +31,7 @@ from diamond.runtime.tables.files.columns import (
 from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout
 
-# Limit on distinct target values, since each class adds one output to the model.
+# The number of classes is limited, since each class adds one output to the model.
 MAX_CLASSES = 100_000
 
 
@@ -39,7 +39,8 @@ def read_features(block: RowBlock, layout: ColumnLayout) -> Floats:
     """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
     table = block.read(layout.numbers)
     dtype, shape = block.file.dtype, (block.num_rows, layout.numeric_width)
-    # Batches pick rows. A pass takes them all, and whole columns copy faster.
+    # Gradient descent picks single rows, so it gets a row-major matrix. Learning by
+    # sums takes all rows, and whole columns copy faster.
     is_by_column = block.file.is_exact and not any(layout.widths)
     values = np.empty(shape, dtype, "F" if is_by_column else "C")
     start = 0
@@ -60,12 +61,12 @@ def count_row_bytes(num_features: int) -> int:
 
 
 def is_unnamed(name: str) -> bool:
-    """Returns whether a column has no name of its own, as row numbers have none."""
+    """Returns whether a column lacks a real name, as one of row numbers often does."""
     return bool(UNNAMED.fullmatch(name))
 
 
 def list_roles(config: Table) -> dict[str, str]:
-    """Returns the columns in use that a `ColumnLayout` lacks, by their setting."""
+    """Returns the columns with a role besides input and target, by that role."""
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
     roles |= {"text": config.text, "event": config.event}
     roles |= {"offset": config.offset, "exposure": config.exposure}
@@ -130,7 +131,7 @@ def choose_columns(
 
 
 def _check_times(blocks: Sequence[RowBlock], name: str, kinds: set[ColumnKind]) -> None:
-    """Refuses times that have no common scale."""
+    """Refuses a time column that mixes dates, clock times, durations or numbers."""
     dtypes = {block.file.find_type(name): block.file.path for block in blocks}
     scales = {(pa.types.is_time(each), pa.types.is_duration(each)) for each in dtypes}
     if len(kinds) > 1 or len(scales) > 1:
@@ -156,7 +157,7 @@ def _choose_numeric_inputs(
     """Returns the names of the input columns that are not one-hot encoded."""
     roles = list_roles(config)
     for role, name in roles.items():
-        match_columns([name], kinds, role)  # raises if the column is missing
+        match_columns([name], kinds, role)  # This call raises if the column is missing.
     if config.text == target:
         raise DataError(f"`{target}` is both the `text` and the `target`: change one")
     if config.text is not None:

@@ -1,7 +1,9 @@
-"""Orders the values of categories and classes, of which the first is the reference.
+"""Orders the *levels* of a column, which are its categories or classes.
 
-The scheme's `levels` come first, then those whose order a file declares, then numbers
-by their value, and then names in the order of the alphabet.
+The order matters to a regression, which compares every level with the first, the
+*reference*. The levels that the scheme's `levels` setting lists come first. Those whose
+order a file declares follow, as an R factor or a pandas categorical does. Then come
+numbers by their value, and last all other names in the order of the alphabet.
 """
 
 import graphlib
@@ -21,21 +23,26 @@ from diamond.runtime.tables.scans import ColumnLayout, TableStats
 from diamond.runtime.tables.values import Value, make_sort_key, select_names
 from diamond.runtime.tables.wildcards import select_columns
 
-# A column, and the position that a file gives each of its values.
+# A declaration is a column's name, and the position that a file gives each of its
+# levels.
 Declaration = tuple[str, Mapping[str, int]]
 
 
 def list_declarations(
     blocks: Sequence[RowBlock], layout: ColumnLayout, stats: TableStats
 ) -> list[Declaration]:
-    """Returns the orders in the files. They name no value that `stats` lacks."""
+    """Returns the orders of levels that the files declare.
+
+    Other sites receive them, so they name only levels that `stats` has too.
+    """
     declarations: list[Declaration] = []
     for (name, levels), block in itertools.product(
         _list_levels(layout, stats).items(), blocks
     ):
         if not pa.types.is_dictionary(dtype := block.file.find_type(name)):
             continue
-        # Other writers list the values as they occur, which means nothing.
+        # Only pandas and R store an order that the user chose. Other writers list the
+        # values as they occur.
         is_factor = {b"pandas", b"r"} & {*(block.file.reader.schema.metadata or ())}
         if not (dtype.ordered or is_factor):
             continue
@@ -57,7 +64,10 @@ def order_levels(
     *,
     is_whole: bool,
 ) -> TableStats:
-    """Reorders categories and classes. If `is_whole`, `stats` are those of all sites.
+    """Returns the statistics with their categories and classes in order.
+
+    `is_whole` says that `stats` covers all sites. Only then is it an error that a level
+    of the scheme does not occur.
 
     Raises:
         DataError: If the scheme names what does not occur, or the files disagree.
@@ -109,7 +119,10 @@ def order_levels(
 
 
 def _list_levels(layout: ColumnLayout, stats: TableStats) -> dict[str, dict[str, Any]]:
-    """Returns each column's values by their names, since a class may be a number."""
+    """Maps each column to its levels, each under its spelling as text.
+
+    The two differ for a numeric class, whose level 2.0 is spelled `2`.
+    """
     columns = dict(zip(layout.categories, stats.categories, strict=True))
     if layout.has_classes:
         columns[layout.target] = tuple(value for value, _ in stats.target_counts)
@@ -119,7 +132,10 @@ def _list_levels(layout: ColumnLayout, stats: TableStats) -> dict[str, dict[str,
 def _merge_orders(
     name: str, orders: Iterable[Mapping[str, int]], levels: set[str]
 ) -> list[str]:
-    """Returns an order of `levels` that agrees with all, though each may lack some."""
+    """Returns an order of `levels` that agrees with all declared `orders`.
+
+    Each file may lack some levels, so the orders are merged by a topological sort.
+    """
     sorter, positions, merged = graphlib.TopologicalSorter[str](), dict[str, int](), []
     for order in orders:
         chain = sorted((x for x in order if x in levels), key=order.__getitem__)

@@ -29,9 +29,10 @@ from diamond.runtime.data.sampling import Integers, make_fast_permutation
 
 # Changing any of these constants would change the data order of resumed runs.
 MAX_LANES = 8
-SHUFFLE_BYTES = 160 * 2**20  # memory budget for the interleaved blocks of all lanes
-MAX_INTERLEAVED = 16  # upper bound on W
-# Tags that give each level of shuffling separate random streams.
+# The interleaved blocks of all lanes may take this much memory.
+SHUFFLE_BYTES = 160 * 2**20
+MAX_INTERLEAVED = 16  # This is the upper bound on W.
+# These tags give each level of shuffling separate random streams.
 EPOCH_LEVEL, BLOCK_LEVEL, TICK_LEVEL = 1, 2, 3
 
 

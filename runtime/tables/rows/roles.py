@@ -1,6 +1,11 @@
-"""Reads the further columns of a study: events, offsets and clusters.
+"""Reads the columns that a statistical model needs besides inputs and target.
 
-It also finds the values that their use rules out, such as a negative time.
+In survival data, the *event* column says whether a row's time ended with the event or
+was censored. An *offset* is added to a regression's linear predictor, and an
+*exposure*, such as a time at risk, is added as its logarithm. Rows of one *cluster*,
+such as one patient, count as dependent in the standard errors.
+
+The module also refuses values that their role rules out, such as a negative time.
 """
 
 import itertools
@@ -33,12 +38,14 @@ from diamond.runtime.tables.wildcards import select_columns
 
 
 class RoleReader(NamedTuple):
-    """Reads what a model gets as `rows.roles`.
+    """Reads the events, offsets and clusters that `StudyRows.roles` gives a model.
 
     Attributes:
         config: Table settings.
-        clusters: For each block, the index of each row's `group`, if errors need it.
-        amount: What the target is if it cannot be negative, such as "time".
+        clusters: For each block, the index of each row's `group`. It is empty unless
+            the model has clustered standard errors.
+        amount: The word for a target that cannot be negative, "time" or "count". It is
+            None for other targets.
     """
 
     config: Table
@@ -52,7 +59,7 @@ class RoleReader(NamedTuple):
         return list(filter(None, (config.event, config.offset, config.exposure)))
 
     def make_empty_batch(self) -> Batch:
-        """Returns what `read` would for no rows."""
+        """Returns the arrays of `read`, with zero rows."""
         batch: Batch = {CLUSTER: self.clusters[0][:0]} if self.clusters else {}
         if self.config.event:
             batch[EVENT] = np.empty(0)
@@ -61,7 +68,10 @@ class RoleReader(NamedTuple):
         return batch
 
     def read(self, piece: RowBlock, block_index: int, rows: slice) -> Batch:
-        """Reads a piece, which is `rows` of a block, or raises `DataError`."""
+        """Reads the roles of a piece of a block, or raises `DataError`.
+
+        `rows` is the position of the piece within the block `block_index`.
+        """
         batch = self.make_empty_batch()
         if CLUSTER in batch:
             batch[CLUSTER] = self.clusters[block_index][rows]
@@ -81,7 +91,7 @@ class RoleReader(NamedTuple):
 def check_logarithms(
     blocks: Sequence[RowBlock], numbers: Sequence[str], model: object
 ) -> None:
-    """Raises `DataError` at a value that a `log` of the model's `terms` cannot take."""
+    """Raises `DataError` if the model takes the logarithm of a value that has none."""
     logs = (term for term in get_terms(model) if isinstance(term, Log))
     advice = "give `log` a `plus`, list it in `missing_values`, or filter with `where`"
     for term, block in itertools.product(logs, blocks):
@@ -92,7 +102,10 @@ def check_logarithms(
 
 
 def number_clusters(blocks: Sequence[RowBlock], name: str) -> list[NDArray[np.int32]]:
-    """Numbers the values of a column. Unlike hashes, no two numbers are the same."""
+    """Returns for each block the index of each row's value in a column.
+
+    Hashes are not used, since a collision would merge two clusters.
+    """
     columns = [read_strings(read_complete(block, name)) for block in blocks]
     texts = pa.chunked_array([chunk for column in columns for chunk in column.chunks])
     codes = pc.index_in(texts, texts.unique()).to_numpy()
@@ -124,7 +137,9 @@ def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
     column = read_strings(read_complete(block, name))
     names = column.unique().to_pylist()
     events = select_names([value], names)
-    # `None` is a likely word for no event.
+    # A word that resembles the event or a missing value is refused, as it would
+    # silently count as censored. `None` is exempt, since it is a likely word for no
+    # event.
     doubtful = {*map(fold_name, (*MISSING_WORDS, "?", value))} - {"none"}
     if unclear := [x for x in names if x not in events and fold_name(x) in doubtful]:
         advice = f"write it as `{value}`, or list it in `missing_values`"
@@ -164,6 +179,7 @@ def _refuse_rows(
     problem: str,
     advice: str = "correct it, list it in `missing_values`, or filter with `where`",
 ) -> None:
+    """Raises a `DataError` that names the first row in the mask, if there is one."""
     if is_refused.any():
         row = int(is_refused.argmax())
         value = shorten(format_value(block.read_column(name)[row].as_py()))

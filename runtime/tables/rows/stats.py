@@ -36,10 +36,14 @@ from diamond.runtime.tables.scans import ColumnLayout, TableStats
 Mask = NDArray[np.bool_]
 # Longer tables are subsampled when estimating the time threshold of the split.
 MAX_TIMESTAMPS = 10_000_000
-# Limit on a column's distinct values, since each category adds one input to the model.
+# A column's distinct values are limited, since each category adds one input to the
+# model.
 MAX_CATEGORIES = 10_000
-MAX_CODES = 1_000_000  # the same for a model that takes the index of a category
-HASHED = 0  # in place of a limit, for a model that hashes categories and needs no list
+# The limit is higher for a model that takes the index of a category.
+MAX_CODES = 1_000_000
+# This value stands in place of a limit if the model hashes categories, and so needs no
+# list of them.
+HASHED = 0
 
 
 class HeldOutSplit(NamedTuple):
@@ -160,7 +164,8 @@ def scan_rows(
             ),
         )
 
-    # Merge incrementally, so that per-block statistics need not all stay in memory.
+    # The blocks are merged one by one, so that their statistics need not all stay in
+    # memory.
     block_stats = map_in_threads(scan, range(len(blocks)))
     merged = next(block_stats)
     held_out_counts = [merged.num_rows - merged.num_train]
@@ -203,10 +208,11 @@ def _scan_block(
     limit: int,
     for_sums: bool,
 ) -> TableStats:
+    """Computes the statistics of one block. With `for_sums`, moments are weighted."""
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
         numbers = read_features(block, layout)[is_train].astype(np.float64)
-    is_finite = np.isfinite(numbers)  # infinities are rejected later
+    is_finite = np.isfinite(numbers)  # Infinities are refused later.
     shares: NDArray[Any] = is_finite
     total_weight = 0.0
     if config.weight:
@@ -217,11 +223,14 @@ def _scan_block(
     counts = shares.sum(axis=0).astype(np.float64)
     numbers = np.where(is_finite, numbers, 0)
     means = (shares * numbers).sum(axis=0) / np.where(counts, counts, 1)
-    if for_sums:  # A constant's mean must be exact, or the rounding would be fitted.
+    # The mean of a constant column must be exact, or a regression would fit its
+    # rounding error.
+    if for_sums:
         lowest = numbers.min(axis=0, where=is_finite, initial=np.inf)
         highest = numbers.max(axis=0, where=is_finite, initial=-np.inf)
         means = np.where(lowest == highest, lowest, means)
-    # Center on the block's mean, since E[x^2] - E[x]^2 suffers from cancellation.
+    # The squares are taken about the block's mean, since E[x^2] - E[x]^2 suffers from
+    # cancellation.
     sum_squares = (shares * (numbers - means) ** 2).sum(axis=0)
     categories = [
         {} if limit == HASHED else _count_values(block, name, "text", limit, is_train)
@@ -294,7 +303,7 @@ def read_weights(block: RowBlock, name: str) -> Floats:
 def _count_values(
     block: RowBlock, name: str, kind: ColumnKind, limit: int, is_train: Mask
 ) -> dict[Any, int]:
-    """Counts training rows per non-null value. Held-out-only values get count 0."""
+    """Counts the training rows of each value. One that is only held out gets 0."""
     with block.wrap_errors(name):
         column = block.read_column(name)
         column = read_strings(column) if kind == "text" else column

@@ -35,9 +35,11 @@ from diamond.runtime.tables.rows.inputs import InputEncoder
 from diamond.runtime.tables.rows.layout import count_row_bytes
 from diamond.runtime.tables.rows.order import BlockOrder
 
-# Approximate cap on evaluation examples, enough to measure an accuracy to about 0.2%.
+# About this many held-out examples are evaluated at most, which is enough to measure an
+# accuracy to about 0.2%.
 MAX_HELD_OUT = 100_000
-# Evaluation examples are one array, in which a category takes a number for each value.
+# The held-out examples form one array, in which one-hot categories can be very wide.
+# Their part of that array is limited to this size.
 MAX_ONE_HOT_BYTES = 128 * 2**20
 
 
@@ -101,10 +103,11 @@ class StreamedTable:
         for lane, (lane_start, lane_stop) in zip(self._lanes, lane_bounds, strict=True):
             overlap = range(max(start, lane_start), min(stop, lane_stop))
             if overlap:
-                # Convert the batch row to an offset into this lane's epoch.
+                # A row of the batch is converted to an offset into this lane's epoch.
                 num_consumed = step_in_epoch * (lane_stop - lane_start)
                 offset = num_consumed + overlap.start - lane_start
-                # Start all lanes before waiting for any, so that they load in parallel.
+                # All lanes start before any is waited for, so that they load in
+                # parallel.
                 lane.prefetch(epoch, offset)
                 lane_rows[lane] = range(offset, offset + len(overlap))
         # No lane overlaps if there are more processes than rows in a batch.
@@ -137,7 +140,8 @@ class StreamedTable:
         for examples, is_held_out in self._reader.iter_pieces(block_index):
             if is_held_out.any():
                 rows = np.flatnonzero(~is_held_out)
-                # Unlike `select_rows`, this keeps the values of a column together.
+                # Unlike `select_rows`, this indexing keeps the values of a column
+                # together in memory.
                 examples = {k: x.T.take(rows, axis=-1).T for k, x in examples.items()}
             for start in range(0, len(examples["y"]), size):
                 yield self._expand(select_rows(examples, slice(start, start + size)))
@@ -153,7 +157,7 @@ class StreamedTable:
 
 
 def thin_held_out(num_rows: int, encoder: InputEncoder) -> Integers:
-    """Picks evenly spaced rows, as many as `MAX_ONE_HOT_BYTES` allows."""
+    """Picks evenly spaced held-out rows, as many as `MAX_ONE_HOT_BYTES` allows."""
     row_bytes = 4 * (encoder.width - encoder.layout.numeric_width)
     count = min(num_rows, MAX_ONE_HOT_BYTES // row_bytes) if row_bytes else num_rows
     return np.arange(count) * num_rows // max(count, 1)
@@ -178,9 +182,10 @@ class _LaneReader:
     order: BlockOrder
     lane_index: int
     pool: ThreadPoolExecutor
-    # Keyed by (epoch, tick).
+    # The ticks that are loaded or loading are keyed by (epoch, tick).
     _ticks: dict[tuple[int, int], Future[Batch]] = field(default_factory=dict)
-    # Pieces that later ticks will use, keyed by (epoch, block position), then age.
+    # The pieces that later ticks will use are keyed by (epoch, block position), and
+    # then by age.
     _pieces: dict[tuple[int, int], dict[int, Batch]] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -200,7 +205,7 @@ class _LaneReader:
             rows = slice(start - tick_start, stop - tick_start)
             batches.append(select_rows(examples, rows))
             start = int(tick_ends[tick])
-            # Read ahead by one tick and drop all other ticks.
+            # The next tick starts loading, and all ticks but these two are dropped.
             is_last = tick + 1 == len(tick_ends)
             next_tick = (epoch + 1, 0) if is_last else (epoch, tick + 1)
             self._ticks = {key: self._submit(key) for key in ((epoch, tick), next_tick)}
@@ -212,12 +217,14 @@ class _LaneReader:
         return self._ticks[key]
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
+        """Collects a tick's piece of each interleaved block, and shuffles them."""
         schedule = self.order.schedule_lane(epoch, self.lane_index)
         keys = [(epoch, position) for position in schedule.list_positions(tick)]
         pieces = []
         # Adjacent ticks share most blocks, so concurrent loads would read them twice.
         with self._lock:
-            # Evict first to limit peak memory: a new epoch replaces every block.
+            # Old pieces are evicted first to limit peak memory, since a new epoch
+            # replaces every block.
             self._pieces = {key: self._pieces.get(key, {}) for key in keys}
             for age, key in enumerate(keys):
                 if age not in self._pieces[key]:

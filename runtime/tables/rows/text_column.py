@@ -1,7 +1,9 @@
-"""Tokenizes a table's column of texts for an imported model.
+"""Tokenizes a table's column of free text, for a model such as a text classifier.
 
-Rows stay text until they are in a batch, because padded tokens are mostly larger, and
-a streamed table would have to tokenize a window of blocks before its first step.
+The model is one that `diamondc import` has converted, and the tokenizer comes from its
+folder. Rows stay text until they are in a batch. Padded tokens mostly take more memory
+than the text, and a streamed table would have to tokenize many blocks before its first
+step.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,8 +28,11 @@ from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.files.source import RowBlock, count_rows
 
 TEXTS_PER_CALL = 256  # The tokenizer needs many times the memory of its texts.
-HEAD_CHARACTERS = 32  # of a long text are tokenized, for each token of the model
-OBJECT_BYTES = 48  # what Python adds to each text
+# Only the head of a long text is tokenized at first. The head has this many characters
+# for each token that the model takes.
+HEAD_CHARACTERS = 32
+# Python needs about this many bytes for a text, besides its characters.
+OBJECT_BYTES = 48
 MAX_UNCACHED_ROWS = 10_000
 
 
@@ -35,11 +40,12 @@ class TextColumn(NamedTuple):
     """A column of texts, and how they become the model's inputs."""
 
     name: str
-    tokenizer: Any  # It neither cuts nor pads.
-    length: int  # tokens in an example
-    room: int  # those of them that are not special
+    tokenizer: Any  # The tokenizer is set neither to cut nor to pad.
+    length: int  # An example has this many tokens.
+    room: int  # This many of them are left for the text, after the special tokens.
     cut_side: str
-    row_bytes: int = 0  # the mean memory of a row, once `survey` has found it
+    # This is the mean memory of a row, once `survey` has measured it.
+    row_bytes: int = 0
 
     def read(self, block: RowBlock) -> NDArray[Any]:
         """Returns a block's texts as `bytes` objects. A missing one is empty."""
@@ -57,7 +63,10 @@ class TextColumn(NamedTuple):
         return tokens
 
     def _encode(self, texts: NDArray[Any]) -> Iterator[Any]:
-        """Yields at least the tokens of each text that fit, without special ones."""
+        """Yields the tokens of each text, without the special ones.
+
+        A long text may be cut, but never to fewer tokens than the model takes.
+        """
         encode = partial(self.tokenizer.encode_batch, add_special_tokens=False)
         size = HEAD_CHARACTERS * self.length
         head = slice(-size, None) if self.cut_side == "left" else slice(size)
@@ -67,13 +76,19 @@ class TextColumn(NamedTuple):
                 heads = encode([text[head] for text in part])
                 for text, encoding in zip(part, heads, strict=True):
                     # The rest of a text may change the tokens near the end of its head.
+                    # If the head has few tokens to spare, the whole text is therefore
+                    # tokenized.
                     is_short = len(text) > size and len(encoding) < 2 * self.length
                     yield encode([text])[0] if is_short else encoding
 
     def survey(
         self, blocks: Sequence[RowBlock], config: Table, log: LogFn, root: Path | None
     ) -> "TextColumn":
-        """Warns of empty and cut texts. `root` has the cache, in training only."""
+        """Reads all texts, warns of empty and overlong ones, and sets `row_bytes`.
+
+        In training, `root` is the directory that has the cache. It is None for rows to
+        predict, whose counts are not cached and which may all be empty.
+        """
         num_rows = int(count_rows(blocks).sum())
 
         def count() -> list[int]:
@@ -113,7 +128,9 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
     with as_data_error(f"{folder.path} has no valid tokenizer", (Exception,)):
         tokenizer = Tokenizer.from_buffer(data := files["tokenizer.json"])
         if isinstance(tokenizer.model, models.Unigram):
-            # Python parses the scores for transformers, and their last bit breaks ties.
+            # The vocabulary is parsed again by Python, as `transformers` does it. The
+            # two parsers may differ in the last bit of a score, which decides ties
+            # between tokenizations.
             model = parse_json(data)["model"]
             options = model.get("unk_id"), model.get("byte_fallback", False)
             tokenizer.model = models.Unigram([*map(tuple, model["vocab"])], *options)
@@ -122,7 +139,9 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
         tokenizer.encode_special_tokens = bool(settings.get("split_special_tokens"))
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    if hasattr(tokenizer.model, "dropout"):  # A batch must depend on the step alone.
+    # The tokenizer's random dropout is turned off, since a batch must depend on the
+    # step alone.
+    if hasattr(tokenizer.model, "dropout"):
         tokenizer.model.dropout = None
     if (room := folder.length - tokenizer.num_special_tokens_to_add(False)) < 1:
         raise DataError(

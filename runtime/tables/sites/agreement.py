@@ -1,4 +1,11 @@
-"""Tables at several sites: merges the scans of separate files, or deals out one."""
+"""Opens tables at several sites, so that all of them encode their rows alike.
+
+A site is one holder of data. If each has files of its own, `disclose` makes the *scan*
+that it tells the others, with the names and statistics of its columns, and `agree`
+merges the scans of all. If there is only one table, `open_whole` opens it, and may deal
+its rows to simulated sites. `TABLES` offers these functions as a `Source`
+(`data/source.py`).
+"""
 
 import functools
 import sys
@@ -50,24 +57,32 @@ def disclose(table: ScannedTable) -> Scan:
     """Returns what other sites need of this table to encode their rows alike.
 
     Raises:
-        DataError: If the targets are no classes, so that they need not leave.
+        DataError: If the targets are not valid classes. The error comes before the scan
+            is made, so that such values never leave the site.
     """
     targets = tuple(target for target, _ in table.stats.target_counts)
     if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
         raise DataError(f"the target `{table.layout.target}` is not finite")
     if table.has_probabilities:
-        targets = (0.0, 0.5, 1.0)  # says no more than that
-    elif len(targets) > 2:  # Fewer may be what other sites make valid.
-        # Whether a class index is plausible depends on the rows of all sites.
+        # These three stand-ins tell others that the targets are probabilities, and hide
+        # the real values.
+        targets = (0.0, 0.5, 1.0)
+    elif len(targets) > 2:
+        # One or two values are not checked yet, since the classes of other sites may
+        # make them valid.
+        # The row count is given as unlimited, since the rows of all sites decide
+        # whether a class index is plausible.
         choose_class_encoding(
             table.layout.target, targets, table.options.loss, sys.maxsize
         )
-    # Others need only know whether a class is trained on, to warn if none does.
+    # The count of a class is cut to 0 or 1. That suffices to warn of a class on which
+    # no site trains.
     counts = dict(table.stats.target_counts)
     is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
     stats = table.stats._replace(target_counts=is_trained)
     scan = Scan(table.layout, stats, Remarks(list(table.unmatched), table.declarations))
-    if table.options.is_private:  # The columns' means would have no noise.
+    # A private run sends no profile, since its means would have no noise.
+    if table.options.is_private:
         return scan
     if not table.is_large:
         return scan._replace(profile=make_profile(table))
@@ -85,7 +100,9 @@ def agree(
 ) -> OpenSite:
     """Returns a function that opens a site's table with the statistics of all sites.
 
-    See `Source` for the arguments.
+    `tables` has the tables of the local sites. `values` has the JSON of each site's
+    scan, or None for a site that is absent. `is_whole` says that every site has sent
+    its own.
     """
     scans = {site: to_scan(value) for site, value in enumerate(values) if value}
     layout = scans[min(scans)].layout
@@ -94,7 +111,8 @@ def agree(
 
     def open_site(site: int, log: LogFn) -> Dataset:
         table = tables[site]
-        for error in table.unmatched.values():  # The site may spell a value otherwise.
+        # Another site has the value, but this one may spell it otherwise.
+        for error in table.unmatched.values():
             table.options.log(as_warning(f"at site {site}, {error}"))
         return table.open(log, stats)
 
@@ -123,7 +141,8 @@ def _merge_sites(
         table: The table of a local site.
         scans: The scan of each site that takes part.
         is_whole: Whether each site has sent its own scan.
-        is_masked: Whether to add up the moments as masked sums do, for the same bits.
+        is_masked: Whether the scheme has masked sums. The moments are then added up as
+            in `moments.py`, so that a simulation gives the same bits as real sites.
 
     Raises:
         DataError: If the sites have different columns, or none has a stated value.
@@ -198,7 +217,7 @@ def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Intege
         chunks += column.chunks
     column = pa.chunked_array(chunks)
     values = column.unique().to_pylist()
-    # Sort numeric IDs by value, so that "9" precedes "10".
+    # Numeric IDs are sorted by value, so that "9" precedes "10".
     are_numbers = all(value.isdecimal() for value in values)
     values.sort(key=int if are_numbers else None)
     codes = pc.index_in(column, value_set=pa.array(values))
@@ -206,7 +225,7 @@ def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Intege
 
 
 def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
-    """Refuses a group at two sites, which would count as two clusters."""
+    """Refuses a group with rows at two sites, which would count as two clusters."""
     own = [np.unique(clusters[site.train_rows]) for site in data.datasets.values()]
     if np.bincount(np.concatenate(own)).max() > 1:
         raise DataError(
@@ -217,7 +236,12 @@ def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
 
 
 def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[Flow]:
-    """Counts the rows of each site, whose value in a partition's column is given."""
+    """Counts the rows that each site has left out, held out and used.
+
+    The table has been dealt to the sites. Under `partition = column`, `values` has each
+    site's value in that column, by which rows that were left out are attributed to it.
+    Other such rows are counted in a last entry without a site.
+    """
     cohort, partition = table.cohort, table.config.partition
     left_out = [Counter[str]() for _ in data.datasets]
     if isinstance(partition, ByColumn) and cohort.left_out:

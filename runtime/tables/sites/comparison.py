@@ -1,4 +1,12 @@
-"""Sets the sites' tables side by side before training, from their scans alone."""
+"""Compares the sites' tables before training, to find other codes or units.
+
+A model trains without any error on a column that is in pounds at one site and in
+kilograms at another, and is then wrong. This module prints each column's labels, scale
+and share of missing values side by side, and reports the differences. It uses only the
+*scans*, which are the statistics that sites have told each other (`tables/scans.py`). A
+*grave* difference points to another meaning (`meanings.py`) and stops a new run. Others
+are warnings.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,8 +23,11 @@ WAY_OUT = (
     "(--site-data), or, if the difference is real, list the column in "
     "`may_differ` of the scheme's table"
 )
-MAX_LABELS = 100  # More are identifiers, which sites need not share.
-MAX_GAP_POINTS = 30  # between two sites' percentages of missing values
+# A column with more labels holds identifiers, which sites need not share.
+MAX_LABELS = 100
+# Two sites' shares of missing values may differ by this many percentage points without
+# a warning.
+MAX_GAP_POINTS = 30
 MAX_LINES, SITES_PER_TABLE = 30, 4
 
 
@@ -46,7 +57,11 @@ class Column(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A phrase to follow "site N". It is grave if it points to another meaning."""
+    """How one site differs from the others in one column.
+
+    The `phrase` follows "site N" in a message. The difference is grave if it suggests
+    that the column has another meaning there, and not just other patients.
+    """
 
     site: int
     column: str
@@ -57,7 +72,10 @@ class Difference(NamedTuple):
 def format_differences(
     differences: Sequence[Difference], label: Callable[[int], str] = str
 ) -> list[str]:
-    """Returns a line for each of the first few. `label` may add a site's name."""
+    """Returns a line for each of the first `MAX_LINES` differences.
+
+    `label` formats a site's index, and may add the site's name.
+    """
     lines = [f"site {label(x.site)} {x.phrase}" for x in differences[:MAX_LINES]]
     if num_hidden := len(differences) - len(lines):
         lines.append(f"the sites differ in {num_hidden:,} more ways")
@@ -71,7 +89,10 @@ def format_labels(labels: meanings.Labels) -> str:
 
 
 def tabulate(scans: Mapping[int, Any]) -> dict[str, dict[int, Column]]:
-    """Returns each column by site, under the name that the first site gives it."""
+    """Returns what each site says of each column, by the column and then the site.
+
+    A column is listed under the spelling that the first site gives it.
+    """
     columns: dict[str, dict[int, Column]] = {}
     for site, value in scans.items():
         layout, stats, _, (gaps, scales) = to_scan(value)
@@ -89,7 +110,11 @@ def tabulate(scans: Mapping[int, Any]) -> dict[str, dict[int, Column]]:
 def compare_sites(
     scans: Mapping[int, Any], config: Any, log: LogFn, label: Callable[[int], str] = str
 ) -> tuple[list[Difference], list[Difference]]:
-    """Shows the comparison, and returns what stops a new study and what warns."""
+    """Logs the sites' columns side by side, and warns of mild differences.
+
+    The result is the grave differences, which the caller must act on, and the mild
+    ones. Both leave out the columns that the table's `may_differ` lists.
+    """
     columns = tabulate(dict(sorted(scans.items())))
     patterns = getattr(config, "may_differ", ())
     accepted = select_columns(patterns, columns)
@@ -120,7 +145,11 @@ def compare_sites(
 
 
 def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool]:
-    """Returns a test of whether two sites mean other things by this column."""
+    """Returns a test of whether two sites mean different things by a column.
+
+    The test needs the column at all sites, since the labels of a third site can show
+    that two others merely have different parts of one list.
+    """
     label_sets = {column.labels for column in by_site.values()}
 
     def conflict(a: Column, b: Column) -> bool:
@@ -135,12 +164,14 @@ def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool
 
 
 def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
+    """Yields a difference for each site at which a column departs from the others."""
     conflict = make_judge(by_site)
     rivals = {
         site: [other for other in by_site if conflict(own, by_site[other])]
         for site, own in by_site.items()
     }
-    # Of two sites in conflict, the one with fewer rivals is right, or else the first.
+    # Of two sites in conflict, the one that conflicts with fewer sites is taken to be
+    # right. A tie goes to the first.
     ranking = sorted(by_site, key=lambda x: (not by_site[x].scale, len(rivals[x])))
     admitted: list[int] = []
     for site in ranking:

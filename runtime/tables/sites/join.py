@@ -64,9 +64,10 @@ from diamond.runtime.tables.rows.roles import RoleReader
 from diamond.runtime.tables.rows.stats import scan_rows
 
 T = TypeVar("T")
-# Bytes per key hash. A million keys collide with a probability of about 1e-17.
+# A key's hash has this many bytes. A million keys collide with a probability of about
+# 1e-17.
 KEY_HASH_BYTES = 12
-MAX_LISTED_KEYS = 5  # skipped keys listed in the log
+MAX_LISTED_KEYS = 5  # The log lists at most this many skipped keys.
 
 
 class Parties(NamedTuple):
@@ -146,7 +147,8 @@ class _EncodedParty(NamedTuple):
 
     width: int
     file_digests: dict[str, str]
-    preprocessing: Mapping[str, Any] | None  # None if it is private
+    # It is None if it must stay with the party.
+    preprocessing: Mapping[str, Any] | None
 
 
 def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayDataset:
@@ -170,7 +172,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     key, root, log = config.key, options.root, options.log
     assert key is not None
 
-    # Round 1: find the keys that all parties have.
+    # Round 1 finds the keys that all parties have.
     def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
         pattern = config.files.replace(PARTY, str(party))
         own = dataclasses.replace(
@@ -195,7 +197,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
         )
     _log_skipped_rows(key, common, key_hashes, files, log)
 
-    # Round 2: the owner of each shared column sends its values for those keys.
+    # In round 2, the owner of each shared column sends its values for those keys.
     def share_columns(party: int) -> tuple[None, dict[str, list[Any]]]:
         columns = [name for name, owner in owners.items() if owner == party]
         table = files[party].read(columns, order) if columns else {}
@@ -204,7 +206,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     _, disclosed = parties.run_round(share_columns)
     shared = merge_dicts(disclosed)
 
-    # Round 3: each party encodes its features as if it had an ordinary table.
+    # In round 3, each party encodes its features as if it had an ordinary table.
     def encode_party(party: int) -> tuple[ArrayDataset, _EncodedParty]:
         party_config, columns = _select_party_columns(
             config, column_names, party, shared
@@ -218,7 +220,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
         table = ScannedTable(
             party_config, own, [block], layout, split, stats, reading, roles
         )
-        # All parties would log the same class names.
+        # Only one party logs, since all would list the same class names.
         data = table.open_in_memory(log if party == parties.local[0] else no_log)
         file_digests = hash_file_ends(files[party].blocks, root)
         # Means and categories reveal data, so they must not leave this process.
@@ -231,7 +233,8 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     datasets, disclosed = parties.run_round(
         encode_party, " (rows numbered in target order)"
     )
-    encoded = [_EncodedParty(*fields) for fields in disclosed]  # lists after JSON
+    # The tuples have arrived as JSON lists.
+    encoded = [_EncodedParty(*fields) for fields in disclosed]
 
     # Private preprocessing is replaced by a file name. The hash in the name prevents a
     # mix-up with a file from other data or settings.
@@ -274,7 +277,10 @@ def _concat_features(
 
 
 def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -> None:
-    """Saves private statistics to the cache, since all parties can read the run."""
+    """Saves a party's means and categories in its local cache.
+
+    They cannot go into the run directory, which all parties can read.
+    """
     text = json.dumps(data.fingerprint.preprocessing)
     try:
         write_atomic(make_cache_dir(root), name, text.encode())
@@ -374,8 +380,8 @@ def _select_party_columns(
 
     inputs = match_local(config.inputs, "inputs")
     categories = match_local(config.categories, "categories")
-    # Test `config.inputs`, not `inputs`: if the patterns match only other parties'
-    # columns, this party must not fall back to using all of its columns.
+    # The test is on `config.inputs`, and not on `inputs`. If the patterns match only
+    # other parties' columns, this party must not fall back to using all of its own.
     selection = {*inputs, *categories} if config.inputs else set(column_names[party])
     selection -= {config.key, *shared}
     columns = [name for name in column_names[party] if name in selection]

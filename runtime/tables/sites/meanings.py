@@ -1,7 +1,9 @@
 """Recognizes a column that means something else at one site than at another.
 
-Sites differ in their patients, so a difference alone proves nothing. These rules name
-the patterns that another code or unit leaves, and another population rarely does.
+Sites such as hospitals have different patients, so a difference alone proves nothing.
+These rules of thumb look for the patterns that another coding or another unit produces,
+and that another population rarely does. A category is judged by its *labels*, which are
+its distinct values, and a number by its *scale*.
 """
 
 import math
@@ -11,9 +13,12 @@ from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.tables.values import Value, parse_number
 
 Labels = frozenset[str]
-Scale = Sequence[float]  # a mean and a standard deviation
-MAX_TRANSLATED = 5  # Longer lists of other words are rather wards or doctors.
+Scale = Sequence[float]  # A scale is a mean and a standard deviation.
+# Two lists of labels with nothing in common may be translations of each other up to
+# this length. Longer ones are more likely the names of wards or doctors.
+MAX_TRANSLATED = 5
 BINARY_CODES = [{0, 1}, {1, 2}, {-1, 1}]
+# These slopes and shifts convert degrees Celsius to Fahrenheit and to Kelvin.
 FROM_CELSIUS = (1.8, 32.0), (1.0, 273.15)
 
 
@@ -22,25 +27,29 @@ def have_other_codes(a: Labels, b: Labels, elsewhere: Labels) -> bool:
 
     Args:
         a: The labels of one site.
-        b: Those of another.
-        elsewhere: The labels of all sites that have a third set of them.
+        b: The labels of another site.
+        elsewhere: All labels of the sites whose set of labels is neither `a` nor `b`.
     """
     only_a, only_b = {*map(_normalize, a - b)}, {*map(_normalize, b - a)}
-    if only_a & only_b:  # `1.0` and `1`, or `Yes` and `yes`
+    # A label is spelled in two ways, such as `1.0` and `1`, or `Yes` and `yes`.
+    if only_a & only_b:
         return True
-    # Where sites have different parts of one list, a third one has some of both.
+    # If other sites have labels from both sides, the two sites probably have different
+    # parts of one list.
     is_apart = not ((a - b) & elsewhere and (b - a) & elsewhere)
     if only_a and all({*map(_normalize, x)} in BINARY_CODES for x in (a, b)):
         return is_apart
     if min(len(only_a), len(only_b)) < 2:
         return False
-    if {*map(type, only_a)}.isdisjoint(map(type, only_b)):  # codes and names
+    # One site has numbers, and the other has words.
+    if {*map(type, only_a)}.isdisjoint(map(type, only_b)):
         return True
     if any(char.isdigit() for label in a ^ b for char in label):
         return False
     for short, long in ((only_a, only_b), (only_b, only_a)):
         initials = short & {str(word)[:1] for word in long}
-        if len(initials) >= (2 if a & b else 1):  # `F`, `M` and `woman`, `man`
+        # One site abbreviates, as with `F` and `M` for `female` and `male`.
+        if len(initials) >= (2 if a & b else 1):
             return True
     return is_apart and not a & b and len(a) == len(b) <= MAX_TRANSLATED
 
@@ -50,7 +59,8 @@ def have_other_units(a: Scale, b: Scale) -> bool:
     (low, narrow), (high, wide) = sorted((a, b), key=lambda x: math.hypot(*x))
     if not (narrow and wide):
         return False
-    # A unit multiplies the values and their spread alike.
+    # A change of unit multiplies the values and their spread by the same factor. A
+    # temperature is also shifted, which the last test covers.
     factor, stretch = math.hypot(high, wide) / math.hypot(low, narrow), wide / narrow
     gap = abs(high - low) / (narrow + wide)
     if min(factor, stretch) >= 25 or (factor >= 8 and 0.5 < factor / stretch < 2):
@@ -68,5 +78,6 @@ def are_far_apart(a: Scale, b: Scale) -> bool:
 
 
 def _normalize(label: str) -> Value:
+    """Returns a label as a number if it is one, or else without case and spaces."""
     number = parse_number(label)
     return "".join(fold_name(label).split()) if number is None else number

@@ -1,6 +1,11 @@
-"""The moments of a table's scan as numbers that add up over sites, for masked sums.
+"""Converts the means and variances of a table to sums that add up over sites.
 
-Fractions keep the sums of squares exact, so that subtracting the mean loses nothing.
+Under *masked sums*, a form of secure aggregation, nobody sees the numbers of one site,
+but only their totals over all sites. A site therefore sends its *scan*
+(`tables/scans.py`) with the moments blanked, and contributes each feature's count, sum
+and sum of squares to a masked total. The totals give the mean and the variance of all
+rows. The sums are exact fractions, so that subtracting the squared mean loses no
+digits.
 """
 
 import json
@@ -19,7 +24,11 @@ from diamond.runtime.tables.sites import meanings
 
 
 def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
-    """Returns a scan's weight, and each feature's count, sum and sum of squares."""
+    """Returns the numbers that a site adds to the masked totals.
+
+    The first is the total weight of its rows. Each feature's count, sum and sum of
+    squares follow, in the order of `layout`.
+    """
     stats = align_scan(to_scan(value), layout).stats
     sums = [Fraction(stats.total_weight)]
     for moments in zip(stats.counts, stats.means, stats.sum_squares, strict=True):
@@ -29,14 +38,17 @@ def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
 
 
 def blank_scan(value: Any) -> Scan:
-    """Returns a scan with only its names and its numbers of rows."""
+    """Returns a scan without its moments and profile, which may be sent unmasked."""
     layout, stats, remarks, _ = to_scan(value)
     zeros = [(0.0, 0.0, 0.0)] * len(stats.counts)
     return Scan(layout, _replace_moments(stats, 0.0, zeros), remarks)
 
 
 def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
-    """Returns the JSON of scans of which the first has the rows and moments of all."""
+    """Returns the sites' scans as JSON, with the totals of all sites in the first.
+
+    The other scans get zero rows, so merging the scans gives the totals.
+    """
     blanks = list(map(blank_scan, values))
     stats = [scan.stats._replace(num_rows=0, num_train=0) for scan in blanks]
     stats[0] = _replace_moments(stats[0], totals[0], _to_moments(totals))._replace(
@@ -48,7 +60,10 @@ def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
 
 
 def pool_stats(scans: Sequence[Scan]) -> TableStats:
-    """Returns the totals that masked sites get, for a simulation with the same bits."""
+    """Returns the statistics that masked sums of these scans would give.
+
+    A simulation of the sites uses them, to get the same bits as a real run.
+    """
     sums = [list_sums(scan, scans[0].layout) for scan in scans]
     totals = [sum(x, Fraction()) for x in zip(*sums, strict=True)]
     return to_scan(put_totals(scans, totals)[0]).stats
@@ -66,11 +81,15 @@ def _replace_moments(
 def find_unlike_columns(
     layout: ColumnLayout, own: Sequence[Fraction], totals: Sequence[Fraction]
 ) -> Iterator[tuple[str, str]]:
-    """Yields each column whose scale is far from the other sites', with a phrase."""
+    """Yields each column whose scale at this site is far from that of the others.
+
+    `own` is this site's result of `list_sums`, and the others' sums are the `totals`
+    minus it. Each column's name comes with a phrase for a warning.
+    """
     others = [total - x for total, x in zip(totals, own, strict=True)]
     widths = zip(layout.numbers, layout.widths, strict=True)
     names = [x for name, width in widths for x in [""] * width or [name]]
-    # Without scaling, a table has no moments.
+    # The lists of moments are empty if the table's settings need no means.
     for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=False):
         if name and all(count > 1 and squares > 0 for count, _, squares in pair):
             a, b = ([mean, (squares / count) ** 0.5] for count, mean, squares in pair)

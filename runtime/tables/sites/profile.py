@@ -1,4 +1,10 @@
-"""Measures the gaps and scales by which sites are compared. Training uses neither."""
+"""Measures a table's *profile*, by which its columns are compared between sites.
+
+The profile has each column's share of missing values, and the rough mean and standard
+deviation of each numeric column. `comparison.py` uses it to find other units, and
+training does not use it. The profile leaves the site, so a figure is withheld if it
+stands on fewer rows than the site's policy allows.
+"""
 
 import functools
 import math
@@ -14,13 +20,13 @@ from diamond.runtime.tables.rows.conditions import mark_gaps
 from diamond.runtime.tables.rows.stats import make_held_out_mask
 from diamond.runtime.tables.scans import MAX_VALUE, Profile, list_measured
 
-TAIL = 0.02  # the share of values at each end that is winsorized
-MIN_SCALE_ROWS = 10  # Fewer say too little about a unit.
-MAX_SCALE_ROWS = 1_000_000  # Of a longer table, evenly spaced blocks are measured.
+TAIL = 0.02  # This share of the values at each end is clipped (winsorized).
+MIN_SCALE_ROWS = 10  # Fewer rows say too little about a column's unit.
+MAX_SCALE_ROWS = 1_000_000  # A longer table is measured on evenly spaced blocks.
 
 
 def make_profile(table: ScannedTable) -> Profile:
-    """Returns what the table's policy lets it say."""
+    """Returns the profile of a table, without what the site's policy withholds."""
     gaps, config = _measure_gaps(table), table.config
     stride = math.ceil(table.stats.num_rows / MAX_SCALE_ROWS)
     sample = table._replace(blocks=table.blocks[::stride])
@@ -38,6 +44,10 @@ def make_profile(table: ScannedTable) -> Profile:
 
 
 def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
+    """Returns the percentage of missing values in each column that has any.
+
+    It is None if the policy withholds a count that the percentage would reveal.
+    """
     cohort, gaps = table.cohort, Counter[str]()
     num_incomplete = cohort.left_out.get("incomplete", 0)
     if num_incomplete:
@@ -58,6 +68,7 @@ def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
 def _measure_scale(
     table: ScannedTable, name: str, is_train: NDArray[np.bool_], tally: RowTally
 ) -> list[float] | None:
+    """Returns a column's rounded mean and deviation, or None if they must not leave."""
     parts = []
     for block in table.blocks:
         with block.wrap_errors(name):
@@ -66,7 +77,8 @@ def _measure_scale(
     rows = np.flatnonzero(is_train & (abs(column) < MAX_VALUE))
     if not len(values := column[rows]):
         return None
-    # An outlier must neither pass for another unit, nor show through.
+    # Clipping keeps an outlier from looking like another unit, and from being revealed
+    # by the mean.
     ordered, tail = np.sort(values), math.ceil((len(values) - 1) * TAIL)
     values = values.clip(ordered[tail], ordered[-1 - tail])
     # If all but a few rows have one value, the moments would give those rows away.
