@@ -25,7 +25,12 @@ from diamond.runtime.training.trial import prepare_trials
 
 
 class SweepResult(NamedTuple):
-    """All trials with the best first, and the best one's run if any has finished."""
+    """The result of `sweep`.
+
+    Attributes:
+        trials: All trials, with the best first.
+        best: The result of the best trial's run, or None if no trial has finished.
+    """
 
     trials: list[Trial]
     best: TrainingResult | None

@@ -3,7 +3,7 @@
 Each algorithm, such as `gossip` or `int8`, is a term of the language, and declares
 citation keys on its table entry or on its arguments. This module gathers those keys,
 adds the papers that describe a combination of terms, and looks all of them up in
-`references.bib`.
+`vocabulary/references.bib`.
 """
 
 import re
@@ -32,7 +32,7 @@ POST_LOCAL_SGD_PAPER = "lin2020dont"
 
 
 def read_references() -> dict[str, str]:
-    """Returns the verbatim entries of `references.bib`, indexed by citation key.
+    """Returns the entries of `vocabulary/references.bib`, verbatim, by citation key.
 
     Example:
         >>> print(read_references()["patarasuk2009bandwidth"])

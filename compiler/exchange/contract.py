@@ -253,7 +253,10 @@ class Rule(NamedTuple):
 
     @property
     def is_queued(self) -> bool:
-        """Whether what is pending are not means but their effects; see `queued.py`."""
+        """Whether rounds overlap, as `consistency/queued.py` describes.
+
+        The state then holds the effects of the pending means, and not the means.
+        """
         return self.delay >= self.every
 
 

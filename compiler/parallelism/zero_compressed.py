@@ -8,8 +8,9 @@ that device i has accumulated over all microbatches:
     e_i <- p_i - C(p_i)             error feedback, if the codec enables it
     g[j] = (1/N) sum_i C(p_i)[j]    at the device that owns shard j
 
-This is the first half of the all-reduce in `payloads/compressed_mean.py`. The second
-half is not needed because ZeRO all-gathers the updated parameters, uncompressed.
+This is the first half of the all-reduce in
+`compiler/exchange/payloads/compressed_mean.py`. The second half is not needed because
+ZeRO all-gathers the updated parameters, uncompressed.
 """
 
 import math

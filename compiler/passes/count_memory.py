@@ -6,7 +6,7 @@ stateful parts: the *rule* decides when to exchange and may keep reference param
 and the *mixer* computes the mean and may keep compression residuals.
 
 Sizes come from `jax.eval_shape`, so nothing is allocated. Activations depend on XLA and
-are estimated separately, in `compiler.program.estimates`.
+are estimated separately, in `compiler/program/estimation/`.
 """
 
 import functools

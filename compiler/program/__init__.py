@@ -1,8 +1,16 @@
-"""Compiled training programs: building, running, explaining and certifying them.
+"""Builds, runs, explains and certifies a compiled training program.
 
-`build` turns a scheme (the user's training configuration) into a `Program`, which
-dispatches each step to one of its `executables`. `explain` reports the predicted costs,
-and `certify` checks the predicted communication against the compiled HLO.
+Start with `build.py`, which turns a *scheme*, the user's declaration of a run, into a
+`Program` (`program.py`). In each step, the program puts the batch on the devices
+(`batches.py`), and calls the compiled function for the communication that is due
+(`executables.py`). `placements.py` chooses other executables if state lives in host
+memory or tables are sharded by rows, and `overlapped.py` runs the steps whose
+communication overlaps with later ones. For evaluation, `consolidation.py` averages the
+replicas into one model.
+
+Three folders inspect a program. `estimation/` predicts its operations and memory,
+`explanation/` reports those and its traffic, and `certificate/` checks the predicted
+traffic against what XLA has compiled.
 """
 
 

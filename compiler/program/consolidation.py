@@ -97,7 +97,7 @@ class Consolidation:
         )
 
     def _average(self, model: Any) -> Any:
-        """Integers take the minimum."""
+        """Averages the floats over the replicas, and takes the minimum of integers."""
         dims = self._dims
         return jax.tree.map(
             lambda x: x.mean(dims) if is_float(x) else x.min(dims), model

@@ -1,4 +1,7 @@
-"""`docs/reference/api.md`, made from the public names and their docstrings."""
+"""Generates `docs/reference/api.md` from the public names and their docstrings.
+
+A test compares the page with the result, and rewrites it under `--update-golden`.
+"""
 
 import dataclasses
 import functools
@@ -21,7 +24,7 @@ INTRODUCTION = (
     "These are the [public](public.md) names of Python. "
     "The [guide](../guides/python.md) shows them in use."
 )
-# A section of a docstring that lists names -> the head of their column.
+# These sections of a docstring become tables, whose first column gets this heading.
 LISTS = {"Args": "argument", "Attributes": "attribute", "Raises": "raises"}
 _SECTION = re.compile(r"^(\w+):\n((?:    .*\n|\n)+)", re.MULTILINE)
 _ENTRY = re.compile(r"^([\w*.]+): (.*(?:\n .*)*)", re.MULTILINE)
@@ -57,6 +60,7 @@ def format_api() -> str:
 
 
 def _describe(name: str, value: Any, level: str = "###") -> Iterator[str]:
+    """Yields the heading, signature and docstring of an object, and of its methods."""
     yield f"{level} `{name}`"
     if inspect.isfunction(value) or _has_constructor(value):
         yield f"```python\n{_format_signature(name, value)}\n```"
@@ -79,7 +83,7 @@ def _has_constructor(value: Any) -> bool:
 
 
 def _format_signature(name: str, function: Callable[..., Any]) -> str:
-    """Leaves the types out, since they print differently in each Python and JAX."""
+    """Returns a signature without its types, whose text varies with Python and JAX."""
     words = []
     for one in inspect.signature(function).parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(w[0] == "*" for w in words):
@@ -91,6 +95,7 @@ def _format_signature(name: str, function: Callable[..., Any]) -> str:
 
 
 def _format_parameter(parameter: inspect.Parameter) -> str:
+    """Returns a parameter with its default, or with `...` unless that is a literal."""
     bare = parameter.replace(annotation=parameter.empty)
     is_literal = (
         isinstance(bare.default, str | int | float | None) or bare.default == ()

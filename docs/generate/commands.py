@@ -1,4 +1,7 @@
-"""`docs/reference/commands.md`, made from what `diamondc --help` prints."""
+"""Generates `docs/reference/commands.md` from the help texts of `diamondc`.
+
+A test compares the page with the result, and rewrites it under `--update-golden`.
+"""
 
 import inspect
 import re
@@ -10,7 +13,7 @@ import click
 from diamond.runtime.cli.command import diamondc
 from docs.generate.markdown import Cells, escape, format_page, table
 
-# A test holds these against the variables that the source names.
+# A test compares these with the environment variables that the source reads.
 VARIABLES = {
     "DIAMONDC_TRACEBACKS": "If set, the tracebacks of library threads are shown.",
     "DIAMONDC_DATA_CACHE_GIB": "Limits the cache of data from buckets; by default 50.",
@@ -73,7 +76,11 @@ def _describe(context: click.Context) -> Iterator[str]:
 
 
 def _describe_option(option: click.Option) -> Cells:
-    """Reads the option's own fields, since click's layout changes between versions."""
+    """Returns an option's row of the table: its flags, its meaning and its default.
+
+    The row is built from the option's fields, since click's own layout of the help
+    changes between versions.
+    """
     name = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
     meaning = _format_prose(option.help or "")
     if choices := getattr(option.type, "choices", ()):
@@ -95,7 +102,11 @@ def _format_prose(text: str) -> str:
 
 
 def _format_text(text: str, level: str = "") -> Iterator[str]:
-    """Yields the paragraphs of a help text, and as code those that click keeps."""
+    """Yields the paragraphs of a help text in Markdown.
+
+    A paragraph that click does not rewrap, such as a list of examples, becomes a block
+    of code. With a `level` such as "## ", its title becomes a heading.
+    """
     for paragraph in filter(None, inspect.cleandoc(text).split("\n\n")):
         if not paragraph.startswith("\b"):
             yield _format_prose(paragraph)

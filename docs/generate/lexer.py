@@ -1,4 +1,7 @@
-"""Highlights schemes on the site, with the words of the vocabulary."""
+"""Highlights the syntax of `.diamond` examples on the manual's web site.
+
+The words come from the language's own tables, so new ones need no change here.
+"""
 
 from collections.abc import Iterable
 from typing import ClassVar
@@ -51,5 +54,5 @@ class SchemeLexer(RegexLexer):
 
 
 def format_fence(text: str, *_: object, **__: object) -> str:
-    """Returns the HTML of a fenced scheme, for the extension `superfences`."""
+    """Returns the HTML of a block of code, for the Markdown extension `superfences`."""
     return highlight(text, SchemeLexer(), HtmlFormatter(wrapcode=True))

@@ -1,4 +1,4 @@
-"""What the generated pages have in common."""
+"""Writes the Markdown that the generated pages share: titles, tables and escapes."""
 
 import re
 from collections.abc import Iterable
@@ -7,7 +7,7 @@ Cells = tuple[str, ...]
 
 
 def format_page(title: str, generator: str, parts: Iterable[str]) -> str:
-    """Returns a page that tells its editor which module to change instead."""
+    """Returns a page, with a comment that names the module which generates it."""
     mark = f"<!-- This page is made by `{generator.replace('.', '/')}.py`. -->"
     return "\n\n".join([f"# {title}", mark, *parts]) + "\n"
 

@@ -1,4 +1,4 @@
-"""`docs/reference/settings.md`, made from the vocabulary."""
+"""Generates `docs/reference/settings.md` from the declarations in `dsl/vocabulary/`."""
 
 import inspect
 from collections.abc import Iterator, Sequence

@@ -1,6 +1,6 @@
-"""Lays the manual out for Zensical, which `make docs` then runs.
+"""Prepares the manual for Zensical, the generator of web sites that `make docs` runs.
 
-A site has only what is in one folder, while the pages link to files all over the
+A site can show only what is in one folder, while the pages link to files all over the
 repository. So the pages are copied, together with every file that they link to.
 """
 
@@ -15,13 +15,13 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-# Code comes first, so that nothing in it is taken for a link.
+# The pattern matches code first, so that nothing inside code is taken for a link.
 _LINK = re.compile(r"^```(?s:.*?)^```|^    .*|`[^`]*`|\]\(([^)#:\s]+)(?=[)#])", re.M)
 _ENTRY = re.compile(r"^(##+) (.*)|^- \[(.*?)\]\((.*?)\)", re.MULTILINE)
 
 
 def lay_out(folder: Path) -> None:
-    """Writes `pages/` and `mkdocs.yml` into a folder, and removes its earlier pages."""
+    """Writes the pages and the site's settings into a folder, replacing old pages."""
     shutil.rmtree(folder / "pages", ignore_errors=True)
     pending, done = list(DOCS.rglob("*.md")), set()
     while pending:
@@ -57,7 +57,7 @@ def relink(text: str, page: Path) -> tuple[str, list[Path]]:
             return match[0]
         target = Path(os.path.normpath(page.parent / match[1]))
         if not (target.is_relative_to(ROOT) and target.is_file()):
-            return match[0]  # Zensical reports it, with its line.
+            return match[0]  # Zensical reports the broken link, with its line.
         targets.append(target)
         return f"]({os.path.relpath(find_place(target), find_place(page).parent)}"
 
@@ -65,7 +65,10 @@ def relink(text: str, page: Path) -> tuple[str, list[Path]]:
 
 
 def _copy(file: Path, destination: Path) -> list[Path]:
-    """Copies a file, source code as a page, and returns the files that it links to."""
+    """Copies a file, and returns the files that it links to.
+
+    A file of source code is wrapped in a page, which the site's search leaves out.
+    """
     text, targets = file.read_text(encoding="utf-8"), []
     if file.suffix == ".md":
         text, targets = relink(text, file)

@@ -1,4 +1,7 @@
-"""The tables of `docs/reference/support.md`, made from `dsl/support.py`."""
+"""Generates the tables of `docs/reference/support.md` from `dsl/support.py`.
+
+They say which features work with which engines and commands.
+"""
 
 from collections import defaultdict
 
@@ -7,7 +10,7 @@ from docs.generate.markdown import table
 
 
 def format_tables() -> str:
-    """Returns the verdict of every cell, and the reason of each that has one."""
+    """Returns a table of what works where, and one with the reason for each limit."""
     names = [name.replace("diamondc ", "") for name in RUNNERS.values()]
     verdicts, reasons = [], []
     for need in Need:

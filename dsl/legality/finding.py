@@ -33,7 +33,7 @@ class Finding:
     """A violation of a legality rule.
 
     Attributes:
-        code: Diagnostic code such as `D055`, documented in `diagnostics/codes.md`.
+        code: Diagnostic code such as `D055`, documented in `dsl/diagnostics/codes.md`.
         message: Description of the problem, including the offending values.
         path: Primary location in the scheme.
         expected: Description of an acceptable value.

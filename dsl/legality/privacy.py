@@ -1,4 +1,10 @@
-"""Rejects what would void differential privacy, and finds where its noise is whole."""
+"""Legality rules for differential privacy (`train.privacy`).
+
+The guarantee holds only if an example affects the run through nothing but its clipped
+gradient, to which noise is added. These rules reject each setting that opens another
+way. The module also counts the devices whose gradients are summed exactly, since those
+can share the noise among themselves.
+"""
 
 import math
 from collections.abc import Iterator
@@ -23,7 +29,7 @@ from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
-# The other setting's place, its name with the reason, and a way out.
+# A leak has the path of the offending setting, its name with the reason, and advice.
 Conflict = tuple[SchemePath, str, str]
 _STRATEGY_REASONS: dict[type, str] = {
     Expert: "examples compete for the experts, so one affects the others",
@@ -111,7 +117,7 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
         yield Finding("D211", message, ("policy",), "e.g. `epsilon = 8; delta = 1e-4`")
         return
     if train.privacy is None and scheme.model is None and scheme.data is None:
-        return  # The file of a policy has nothing else.
+        return  # A policy's own file has no training.
     if train.privacy is None:
         message = "the policy allows only runs with differential privacy"
         expected = "`privacy = private(epsilon = ...)` in `train`"
@@ -133,7 +139,10 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
 
 
 def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:
-    """Returns how many devices add up their gradients exactly, before anything else.
+    """Returns how many devices sum their gradients before anything else reads them.
+
+    These devices can divide the noise among themselves, since only their sum is used. A
+    codec, a delay or the boundary of a site would expose a part with too little noise.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Int8, Replicas

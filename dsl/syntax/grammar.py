@@ -1,4 +1,4 @@
-"""Loads the Lark LALR parser for `diamond.lark` and exposes it token by token.
+"""Loads Lark's LALR parser for `grammar/diamond.lark`, and feeds it token by token.
 
 Lark's `parse` stops at the first error. To recover from errors, `parser` instead feeds
 tokens to an `IncrementalParser`, queries which tokens are acceptable, and unwinds the

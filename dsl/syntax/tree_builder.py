@@ -1,6 +1,6 @@
 """Lark callbacks that build syntax tree nodes while a `.diamond` file is parsed.
 
-Lark calls the `TreeBuilder` method named after a rule of `diamond.lark` each time it
+Lark calls the `TreeBuilder` method named after a rule of the grammar each time it
 reduces that rule. Punctuation and keywords are kept among the children, so that spans
 cover the whole construct and indices follow the syntax in each method's docstring.
 """

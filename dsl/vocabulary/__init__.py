@@ -1,4 +1,13 @@
-"""The language's terms (models, codecs, ...) as frozen, validated dataclasses."""
+"""Declares the words of the language, such as models, optimizers and codecs.
+
+A *term* is a named choice with arguments, such as `local(every = 50)`. Each term is a
+frozen dataclass that validates its arguments, and each module here has the terms of one
+topic. Start with `scheme.py`, whose `Scheme` holds a whole `.diamond` file, and then
+read `registry.py`, which gives each term its name.
+
+`base/` has the means to declare a term, and `queries/` answers questions about a
+scheme. `optax/` and `hub/` describe the optimizers and models of other libraries.
+"""
 
 from diamond.dsl.vocabulary.base.arguments import Term as Term
 from diamond.dsl.vocabulary.centralization import *

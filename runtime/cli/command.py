@@ -51,7 +51,7 @@ Completion in the shell, for bash, zsh or fish:
 
 
 class LazyGroup(click.Group):
-    """A click group that loads subcommand `x` from function `x` in `cli/x.py`."""
+    """A click group that imports each subcommand from its module in `commands/`."""
 
     PUBLIC_COMMANDS = (
         "audit",

@@ -1,4 +1,8 @@
-"""Shows the results of `diamondc compare --to` as tables, as JSON and as a chart."""
+"""Shows the results of `diamondc compare --to` as tables, as JSON and as a chart.
+
+That command trains several *schemes*, or training configurations, to one held-out
+quality. `runtime/comparison/measures.py` defines the figures that are shown.
+"""
 
 import math
 from collections.abc import Callable, Iterator
@@ -90,6 +94,7 @@ def _to_json(comparison: Comparison) -> dict[str, Any]:
 
 
 def _summarize(comparison: Comparison) -> dict[str, Any]:
+    """Returns the tables, notes and chart as JSON values, which a report can reuse."""
     rows = comparison.rows
     num_seeds = len(rows[0].measures.trials)
     title = f"to {_format_target(comparison.target)}, {format_count(num_seeds, 'seed')}"

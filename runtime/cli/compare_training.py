@@ -1,4 +1,9 @@
-"""`diamondc compare --to`: checks all schemes, and then trains them to the target."""
+"""`diamondc compare --to`: trains several schemes to the same held-out quality.
+
+A *scheme* is a training configuration. All of them are loaded and checked first, so
+that a mistake in the last one shows before any is trained. `runtime/comparison/` then
+trains and measures them.
+"""
 
 import functools
 import itertools

@@ -1,4 +1,7 @@
-"""Loads and names what `diamondc compare` compares: files and their `--try` values."""
+"""Lists, loads and labels the *variants* that `diamondc compare` compares.
+
+A variant is one `.diamond` file, with one combination of the values given by `--try`.
+"""
 
 import itertools
 import re

@@ -102,7 +102,10 @@ out_anywhere = click.option(
 def _locate_configs(
     context: click.Context, _: click.Parameter, root: str | None
 ) -> str | None:
-    """A scheme takes its model's sizes from the weights, while it is being checked."""
+    """Click callback that says where the configs of pretrained models are read from.
+
+    Checking a scheme already needs them, since they give the model's sizes.
+    """
     if root is not None:
         from diamond.runtime.assembly.homes import read_configs_from
 

@@ -181,7 +181,12 @@ hosts = click.option(
 
 
 def join_hosts(values: dict[str, Any], run_id: str, out: Path, size: int) -> Peers:
-    """Joins the peers, or runs the command on `--hosts` (`size` devices) and exits."""
+    """Connects the processes of a command that has `--hosts`, and returns their group.
+
+    With `--hosts`, this process instead starts that many copies of the command, which
+    share `size` devices, supervises them and exits. `values` has the parsed options,
+    and `out` is the directory for the record of a crash.
+    """
     context, count = click.get_current_context(), values.pop("hosts")
     process = ProcessOptions(**values)
     joins = {process.coordinator, process.num_processes, process.process_id} != {None}

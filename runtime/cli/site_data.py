@@ -1,4 +1,9 @@
-"""The option `--site-data`, which a command gets as the argument `descriptions`."""
+"""Defines the option `--site-data`, which names a site's description of its table.
+
+A *site* is one holder of data, whose table may have other column names, codes or units
+than the shared training configuration expects. A command receives the option as the
+argument `descriptions`, a function from a site's index to its description.
+"""
 
 import functools
 from collections.abc import Callable
@@ -8,13 +13,18 @@ import click
 from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.dsl.vocabulary.site_data import SiteData
 
-# Returns a site's description, given the site's index.
+# Such a function returns a site's description, given the site's index.
 Descriptions = Callable[[int], SiteData]
 
 
 def _load(
     context: click.Context, _: click.Parameter, file: str | None
 ) -> Descriptions | None:
+    """Click callback that checks the file, and returns a function that reads it.
+
+    `diamondc run` simulates all sites, so its file name has a placeholder for the
+    site's index. Every other command acts for one site, and takes a plain name.
+    """
     if file is None:
         return None
     from diamond.dsl.check.site_data import read_site_data

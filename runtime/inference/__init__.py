@@ -1,1 +1,15 @@
-"""Uses the model of a run for prediction, text generation and export."""
+"""Uses the model of a training run for prediction, text generation and export.
+
+Start with `trained_run.py`, which reads the weights and the configuration from a
+checkpoint. It needs neither the training data nor the devices of the run. One of three
+jobs follows:
+
+* `predict.py` applies the model. `new_examples.py` and `tree_inputs.py` prepare the
+  inputs as in training, and `prediction_files.py` writes the outputs.
+* `sample.py` continues a text or a conversation, token by token (`decoders.py`).
+* `export.py` writes the weights for other libraries. `export_target.py` checks what it
+  may overwrite, and `export_torch.py` adds what a PyTorch model needs.
+
+A statistical model, such as a regression, is rebuilt by `sums.py` instead, and
+`table_files.py` writes its tables as CSV.
+"""

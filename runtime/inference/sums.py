@@ -1,4 +1,8 @@
-"""The result of a run that learned by sums: its table, predictions and arrays."""
+"""Rebuilds a fitted statistical model, for its tables, predictions and export.
+
+Such a model, a regression for example, *learns by sums* over the rows and not by
+gradient descent (`runtime/sums/`). Its checkpoint has all that the results need.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -118,7 +122,11 @@ def has_table(run_dir: Path) -> bool:
 
 
 def read_fitted(session: Session, result: TrainingResult) -> TrainedRun | None:
-    """Reads a finished run if it has tables. Orbax reads only if all processes do."""
+    """Returns the model of a finished run if it learned by sums, and otherwise None.
+
+    All processes must call this, since Orbax reads a checkpoint in all of them
+    together.
+    """
     if session.regime.has_gradients:
         return None
     folder, step = result.checkpoint.parent, result.steps
@@ -157,7 +165,10 @@ def read_findings(run: TrainedRun) -> Findings:
 
 
 def _doubt_event(scheme: Scheme, columns: Columns) -> Iterator[str]:
-    """The labels of a single site's file, as 1 = yes and 2 = no, can turn all odds."""
+    """Warns if a logistic regression may model the opposite of the intended event.
+
+    A file's own order of labels, such as 1 = yes and 2 = no, would invert all odds.
+    """
     model, table = scheme.model, scheme.data
     target, classes = columns.target, columns.classes
     if not (isinstance(model, Logistic) and isinstance(table, Table)):

@@ -20,7 +20,9 @@ from diamond.runtime.storage.untrusted_json import check_type
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import is_number, iter_records, read_evaluations
 
-MAX_POINTS = 600  # that a curve keeps of each kind, about one for each pixel of a panel
+# A curve keeps this many training points and as many held-out ones, which is about one
+# for each pixel of a panel.
+MAX_POINTS = 600
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from diamond.runtime.monitoring.curves import Curve, Point, read_curve
 LOG_SCALE_RATIO = 10.0
 # The colour-blind-safe Okabe-Ito palette.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-LINE_STYLES = ("-", "--", ":", "-.")  # for more runs than there are colours
+LINE_STYLES = ("-", "--", ":", "-.")  # These vary once the colours are used up.
 DOT: dict[str, Any] = {"marker": "o", "markeredgecolor": "white", "markersize": 7}
 BEST_MARK: dict[str, Any] = {
     "linestyle": "",
@@ -43,7 +43,8 @@ STYLE = {
     "axes.spines.top": False,
     "font.size": 10.0,
     "grid.color": "#E8E8E8",
-    # Whatever `matplotlibrc` says, since `cli.chart_files` knows a chart by its size.
+    # These override the user's `matplotlibrc`, since `runtime/cli/chart_files.py`
+    # recognizes a chart by its size and its colours.
     "savefig.bbox": "standard",
     "savefig.dpi": "figure",
     "savefig.facecolor": "white",
@@ -225,7 +226,7 @@ def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> N
         ax.set_yticks(range(len(bars)), list(bars), parse_math=False, fontsize=8)
         ax.invert_yaxis()
         ax.grid(visible=False, axis="y")
-        ax.margins(x=0.2)  # for the numbers beside the bars
+        ax.margins(x=0.2)  # The numbers beside the bars need room.
         ax.locator_params(axis="x", nbins=4)  # Labels with units are wide.
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label, parse_math=False)
@@ -241,6 +242,6 @@ def open_figure(
         yield figure
         try:
             figure.savefig(path)
-        except (OSError, ValueError) as error:  # ValueError: an unknown suffix
+        except (OSError, ValueError) as error:  # The suffix may be unknown.
             reason = format_reason(error)
             raise SetupError(f"{path} cannot be written: {reason}") from error

@@ -1,7 +1,10 @@
-"""The picture of `diamondc compare --to`: held-out curves, and the verdicts.
+"""Draws the result of `diamondc compare --to`, which trains to a target quality.
 
-It shows the intervals of the speed-ups, on which verdicts rest. Those of the times can
-overlap although one scheme is faster with every seed.
+The upper panel shows the held-out metric against the estimated time, for each compared
+configuration and seed. The lower one shows each configuration's speed-up over the
+first, with its confidence interval. The intervals are those of the speed-ups and not of
+the times, since the latter can overlap although one configuration is faster with every
+seed.
 
 Import this module lazily, since matplotlib is an optional dependency.
 """
@@ -22,11 +25,16 @@ GREY = "#888888"
 
 
 def plot_speedups(picture: Mapping[str, Any], path: Path) -> None:
-    """Saves the `picture` of a comparison's result, or raises a `SetupError`."""
+    """Saves the chart, or raises a `SetupError`.
+
+    `runtime/cli/compare_report.py` builds `picture` from plain JSON values, so that it
+    can be stored and drawn again for a report.
+    """
     rows = picture["rows"]
     names = [_fill(row["name"], 44) for row in rows]
     title = _fill(picture["title"], 90)
-    # In steps of 0.4, by which `cli.chart_files` knows a chart that it may replace.
+    # The height grows in steps of 0.4 inches, since `runtime/cli/chart_files.py`
+    # recognizes by its size a chart that may be overwritten.
     below = 0.4 * (2 + len(rows) * max(2, *((x.count("\n") + 3) // 2 for x in names)))
     above = 3.4 + 0.4 * (title.count("\n") // 2)
     with open_figure(path, 8, above + below) as figure:
@@ -60,6 +68,10 @@ def _draw_curves(ax: Axes, picture: Mapping[str, Any]) -> None:
 def _draw_speedups(
     ax: Axes, rows: Sequence[Mapping[str, Any]], names: Sequence[str]
 ) -> None:
+    """Draws each speed-up with its interval, on a logarithmic axis.
+
+    The grey band around 1 covers the differences that are too small to count.
+    """
     ax.axvspan(1 / MARGIN, MARGIN, color=GREY, alpha=0.3, linewidth=0)
     ax.set_xscale("log")
     ax.set_yticks(range(len(rows)), names, parse_math=False, fontsize=9)
@@ -72,7 +84,7 @@ def _draw_speedups(
             ax.plot(value, y, "o", color=colour)
         if low and high:
             ax.hlines(y, low, high, color=colour)
-        # An interval from two seeds may be endless, and then runs off the axis.
+        # An interval from two seeds may be very wide, and then runs off the axis.
         shown += [max(low or value, value / 100), min(high or value, value * 100)]
         above: dict[str, Any] = {"xytext": (0, 7), "textcoords": "offset points"}
         ax.annotate(row["text"], (value, y), ha="center", fontsize=9, **above)

@@ -1,8 +1,12 @@
 """Inspects a run directory for `diamondc status`.
 
-The status is pieced together from `run.json`, the lock files, the two logs and the
-checkpoint names. Nothing here takes a lock or imports JAX, so it is fast and safe to
-use while the run is training, even from another host.
+The status is pieced together from `run.json`, the lock files, the logs of metrics and
+of events, and the names of the checkpoints. Nothing here takes a lock or imports JAX,
+so it is fast and safe to use while the run is training, even from another host.
+
+In some runs, a *coordinator* connects replicas that train in separate processes and may
+come and go. These are the run's *members*. Under `diamondc serve`, each member is a
+*site*, which has its own data and must agree to take part.
 """
 
 import contextlib
@@ -44,7 +48,8 @@ from diamond.runtime.training.metrics import (
 
 MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16
-NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
+# The remaining time is estimated from this many of the latest logging intervals.
+NUM_INTERVALS = 10
 # Only so many records are read from the end of the log. One would not be enough, since
 # an evaluation may be logged after the losses of later steps.
 NUM_LAST_RECORDS = 100
@@ -61,7 +66,7 @@ class MemberStatus:
             is `"connected"` until it agrees, and present from then on.
         since_step: The step at which it got into that state.
         times_lost: How often it was lost.
-        name: What `invite` has called the site.
+        name: The site's name, if `diamondc invite --name` has given it one.
     """
 
     rank: int
@@ -92,10 +97,13 @@ class RunStatus:
         checkpoint: Step of the newest checkpoint, which under `serve` is at the sites.
         process: The `host`, `pid` and `started` time of the training process, if any.
         members: The ranks of a run with a coordinator, as last seen. Otherwise empty.
-        privacy: Of a private run, `epsilon`, `delta`, the `unit` that is protected,
-            what is `outside` the promise, and how many of its `steps` are `used`.
-        masked: Whether the run is served, and its sites mask their sums.
-        roster: At such a site, the code of the sites that it has agreed to.
+        privacy: The guarantee of a differentially private run. It has `epsilon`,
+            `delta`, the `unit` that is protected, what is `outside` the guarantee, and
+            how many of the `steps` that it covers are `used`.
+        masked: Whether the sites use secure aggregation, so that the coordinator learns
+            only the sum of their values.
+        roster: At such a site, a code that identifies the group of sites with which it
+            has agreed to add up its values.
     """
 
     run: str
@@ -158,7 +166,7 @@ def read_status(run_dir: Path) -> RunStatus:
     step = max([checkpoint, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
     # A run may fail after it has logged its last step, so only a checkpoint ends it.
-    # A sweep deletes those of a trial that has ended.
+    # A sweep deletes the checkpoints of most trials, so its journal is asked instead.
     verdict = None if saved_steps else _read_verdict(run_dir)
     is_saved = step in saved_steps or verdict == "finished"
     if find_converged_step(records) == step:
@@ -172,7 +180,7 @@ def read_status(run_dir: Path) -> RunStatus:
     elif verdict in ("pruned", "diverged", "failed"):
         state = verdict
     else:
-        # Between two attempts only the supervisor's lock is held.
+        # While `diamondc launch` restarts the processes, only its own lock is held.
         state = "restarting" if supervisor else "stopped"
     step_seconds = _estimate_step_seconds(loss_records)
     seconds_left = None
@@ -213,7 +221,10 @@ def _has_stopped_early(run: RunDirectory, rule: Patience) -> bool:
 
 
 def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
-    """Adds who is connected now to `members`, and returns the state of a live run."""
+    """Updates `members` with who is connected now, and returns a live run's state.
+
+    The state is "waiting" if the process says so, or if too few sites are training.
+    """
     match read_presence(run_dir):
         case {"is_waiting": True}:
             return "waiting"
@@ -223,7 +234,8 @@ def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
                 if (has_agreed := sites.get(str(member.rank))) is not None:
                     num_training += member.state == "present"
                     member.state = "present" if has_agreed else "connected"
-                elif member.state == "present":  # at an earlier `serve`
+                elif member.state == "present":
+                    # The site was present before the coordinator was restarted.
                     member.state = "awaited"
             if num_training < least:
                 return "waiting"
@@ -232,6 +244,10 @@ def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
 
 def _read_members(run_dir: Path, num_ranks: int) -> tuple[list[MemberStatus], int]:
     """Returns each rank's status, and the step that the members last saved, or 0.
+
+    The log of events is replayed. `started` marks a new launch, and `begun` lists all
+    ranks that train from a step on. `joined` and `lost` change the ranks that they
+    name.
 
     Raises:
         OSError: If the event log cannot be read.
@@ -269,7 +285,7 @@ def _read_verdict(run_dir: Path) -> Any:
 
 
 def _read_saved_length(run: RunDirectory, step: int) -> int | None:
-    """Returns the run's length from a manifest, where the first release kept it."""
+    """Returns the planned steps from a checkpoint, for a `run.json` that lacks them."""
     try:
         return check_type(int, run.peek_at_meta(step)["steps"])
     except (OSError, ValueError, KeyError, TypeError):
@@ -280,13 +296,14 @@ def _read_stop_rule(info: Record) -> Patience | None:
     """Returns the early-stopping rule recorded in `run.json`, if any."""
     try:
         stop = parse_term("stop", info["stop"])
-    except (KeyError, TypeError, SchemeError):  # No rule, or from another version.
+    except (KeyError, TypeError, SchemeError):
+        # The run has no such rule, or one that this version cannot read.
         return None
     return stop if isinstance(stop, Patience) else None
 
 
 def read_run_info(run_dir: Path) -> Record:
-    """Returns the contents of `run.json`: `scheme`, and perhaps more; see `write_info`.
+    """Returns the contents of `run.json`, such as the scheme's name and its steps.
 
     Raises:
         SetupError: If the file is missing or malformed.

@@ -1,4 +1,9 @@
-"""Turns values for a file's holes into a scheme with its predicted costs."""
+"""Predicts the time, money and memory of one way to fill in a file's `auto` settings.
+
+Each `auto` is a *hole*, and a valid set of values for all holes is a *candidate*.
+Tracing the model is slow, so candidates that divide it over the devices in the same way
+share one trace.
+"""
 
 import math
 from collections.abc import Hashable, Sequence

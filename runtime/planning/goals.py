@@ -1,4 +1,4 @@
-"""What the planner looks for: the least time, money or memory within a budget."""
+"""Defines what the planner minimizes, and the user's limits on time and money."""
 
 import math
 import re

@@ -1,4 +1,8 @@
-"""From a file with holes to a finished search, with the checks of what it needs."""
+"""Chooses a value for each `auto` of a `.diamond` file. Each such place is a *hole*.
+
+`search_file` checks that the file has what a prediction needs, such as the speeds of
+its links, and runs the search. `measure_best` can then test the leaders by training.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The planner's answer, as text and as JSON."""
+"""Formats the planner's choice and its alternatives, as text and as JSON."""
 
 import math
 from collections.abc import Sequence

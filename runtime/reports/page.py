@@ -1,4 +1,8 @@
-"""Writes a report as one web page, which has no script and requests nothing."""
+"""Writes a report as one self-contained web page.
+
+The pictures are embedded, and the page has no script and makes no network request. It
+can therefore be mailed, or opened on a machine that holds confidential data.
+"""
 
 import base64
 import tempfile
@@ -16,7 +20,10 @@ MARK = b'<meta name="generator" content="diamondc report">'
 
 
 def write_page(report: Report, path: Path) -> None:
-    """Writes the page, or raises `SetupError`. It replaces only an earlier report."""
+    """Writes the page, or raises `SetupError`.
+
+    An existing file is replaced only if it is an earlier report, which `MARK` shows.
+    """
     check_replaceable(path, "report", lambda _: MARK in path.read_bytes())
     source = resources.files(__package__).joinpath("page.html").read_text("utf-8")
     template = jinja2.Template(source, autoescape=True, trim_blocks=True)
@@ -26,9 +33,14 @@ def write_page(report: Report, path: Path) -> None:
 
 
 def _encode_picture(section: Section) -> str:
-    """Returns the SVG in base64, or "". In an `img`, it can run and fetch nothing."""
+    """Returns a section's picture as SVG in base64, or "" if it has none.
+
+    The page shows it in an `img` element, where a browser neither runs an SVG's scripts
+    nor follows its links.
+    """
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # The browser sets text.
+        # The browser draws the text in its own fonts, so matplotlib's may lack a glyph.
+        warnings.filterwarnings("ignore", "Glyph .* missing")
         path = Path(folder, "picture.svg")
         if section.draw:
             section.draw(path)

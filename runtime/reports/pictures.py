@@ -1,4 +1,9 @@
-"""The pictures of a study. A terminal shows none, so matplotlib is imported late."""
+"""Draws the plots of a statistical analysis: forest plots and survival curves.
+
+A forest plot shows each coefficient of a regression as a point with its confidence
+interval. matplotlib is optional, and is imported only inside the functions, because
+tables on a terminal need this module too.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -16,7 +21,15 @@ RATIO_LIMITS = 1e-6, 1e6  # An interval beyond these runs off the axis.
 
 
 class Estimate(NamedTuple):
-    """A line of a forest plot."""
+    """One line of a forest plot.
+
+    Attributes:
+        label: The coefficient's name, which stands on the left.
+        text: The estimate and its interval as text, which stands on the right.
+        value: The estimate, or None if there is none.
+        low: The lower end of the confidence interval, or None without an interval.
+        high: Its upper end.
+    """
 
     label: str
     text: str
@@ -28,7 +41,11 @@ class Estimate(NamedTuple):
 def plot_forest(
     estimates: Sequence[Estimate], heading: str, is_ratio: bool, path: Path
 ) -> None:
-    """Saves a forest plot, unless it would have no interval or too many lines."""
+    """Saves a forest plot, unless it would have no interval or too many lines.
+
+    With `is_ratio`, the estimates are odds, rate or hazard ratios. The axis is then
+    logarithmic, and the line of no effect stands at 1 instead of 0.
+    """
     from matplotlib.ticker import LogLocator
 
     from diamond.runtime.monitoring.plot import COLOURS, open_figure
@@ -65,7 +82,11 @@ def plot_forest(
 def plot_survival(
     curves: Mapping[str, Records], times: Sequence[float], time_name: str, path: Path
 ) -> None:
-    """Saves survival curves with their bands, above the numbers at risk at `times`."""
+    """Saves a Kaplan-Meier curve for each group, with its confidence band.
+
+    `curves` has the rows of the survival table by the name of their group. A panel
+    below shows how many subjects of each group are still at risk at each of `times`.
+    """
     from diamond.runtime.monitoring.plot import (
         COLOURS,
         LINE_STYLES,
@@ -82,11 +103,14 @@ def plot_survival(
             points = [[0, 1, 1, 1], *([row[key] for key in keys] for row in rows)]
             x, survival, lower, upper = np.array(points, float).T
             colour: dict[str, Any] = {"color": COLOURS[index % len(COLOURS)]}
-            dashes = LINE_STYLES[index % len(LINE_STYLES)]  # for print in grey
+            # Dashes tell the curves apart on a page that is printed in grey.
+            dashes = LINE_STYLES[index % len(LINE_STYLES)]
             ax.step(x, survival, where="post", linestyle=dashes, **colour)
             ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
             at_risk = {row["time"]: row["at_risk"] for row in rows}
-            # A policy ends a curve while rows are left, whose number is then unknown.
+            # Nobody is at risk after a curve that accounts for all subjects. A site's
+            # policy may cut a curve short to hide small counts, and the number at risk
+            # after its end is then unknown.
             num_gone = sum(row["events"] + row["censored"] for row in rows)
             beyond = 0 if num_gone == rows[0]["at_risk"] else None
             for time in times:

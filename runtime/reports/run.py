@@ -1,4 +1,13 @@
-"""The report of a run directory. Only named fields get into it, and never a key."""
+"""Collects the report of one training run from its run directory.
+
+The report has the model's results, the training curves, the bytes sent, any privacy
+guarantee, and the *scheme*, which is the user's declaration of the run. A run may span
+several *sites*, or holders of data, which a *coordinator* connects. Each of them has
+its own run directory, and a report shows what that one directory knows.
+
+A report is meant to be passed on, while a run directory may hold secret keys. This
+module therefore picks each value by name, and never copies a whole file.
+"""
 
 import contextlib
 from collections import Counter
@@ -39,7 +48,8 @@ def report_run(run_dir: Path) -> Report:
         warnings.append(
             f"This run has not finished: {status.state} at step {status.step:,}."
         )
-    # A coordinator has a checkpoint only at the end.
+    # A coordinator has no checkpoint until the run ends, so until then the scheme and
+    # the versions come from its own record of the run.
     meta = {"scheme": served.scheme, **served.meta}
     try:
         if steps:
@@ -55,7 +65,8 @@ def report_run(run_dir: Path) -> Report:
     for record in iter_records(run.metrics, ["changed"]):
         warnings.append(f"Settings changed after step {record['step']:,}.")
     for change in served.changes:
-        if change["step"]:  # From step 0 on, it is simply the run's data.
+        # Data that a site changed before the first step needs no warning.
+        if change["step"]:
             text = CHANGE.format_map(change).capitalize()
             warnings.append(f"{text}. Counts of rows may be those from before.")
     sections += _describe_training(run_dir, status)
@@ -70,7 +81,7 @@ def report_run(run_dir: Path) -> Report:
 
 
 def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
-    """Yields the `scheme` and the `versions` that were stored."""
+    """Yields the sections with the scheme's text and the versions of the libraries."""
     text = meta.get("scheme", "")
     yield Section("Scheme", notes=[] if text else ["None is stored yet."], text=text)
     if versions := meta.get("versions"):
@@ -84,6 +95,10 @@ def _read_last(run_dir: Path, key: str) -> Record:
 
 
 def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
+    """Yields the sections on the training loss and on the latest held-out metrics.
+
+    A curve is left out if it has a single step, or only zeros.
+    """
     summary = {"state": status.state, "steps": status.step, "loss": status.loss}
     summary["members_lost"] = sum(x.times_lost for x in status.members) or None
 
@@ -108,6 +123,12 @@ def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
 def _describe_bytes(
     run_dir: Path, status: RunStatus, is_coordinator: bool
 ) -> Iterator[Section]:
+    """Yields the section on the bytes sent, unless nothing was sent.
+
+    The source of the figures depends on who wrote the run directory. The branches are
+    for a site, the coordinator of sites, the launcher of `--engine actors`, and a run
+    that is one compiled program. Only the last has no measurement.
+    """
     logged = _read_last(run_dir, "sent_bytes").get("sent_bytes", {})
     sent = Counter[str]()
     if (site := read_site_file(run_dir)).run:
@@ -117,6 +138,7 @@ def _describe_bytes(
         sent.update({f"site {member.rank}": 0 for member in status.members})
         with contextlib.suppress(FileNotFoundError):
             for event in iter_events(run_dir, ["heard"]):
+                # A member's number, modulo the number of sites, is its site's index.
                 sent[f"site {event['member'] % len(sent)}"] += event["num_bytes"]
         note = (
             "Measured at the coordinator: the arrays that it received in training. A "

@@ -1,4 +1,9 @@
-"""The parts of a report, which a web page and a terminal both show."""
+"""Defines the contents of a report, apart from how they are shown.
+
+A report is a list of sections, which hold plain text. `page.py` shows them as a web
+page, and `format_section` shows one on a terminal. The other functions here turn values
+into the cells of a table.
+"""
 
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -7,12 +12,21 @@ from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import escape_text, format_table
 
-TERMINAL_WIDTH = 98  # and an indent of two
+TERMINAL_WIDTH = 98  # With their indent of two, lines fit in 100 columns.
 UNKNOWN = "-"
 
 
 class Section(NamedTuple):
-    """A heading and what follows it. No string is markup."""
+    """A heading and what follows it. All strings are plain text, and not HTML.
+
+    Attributes:
+        title: The heading.
+        table: A header row, and then rows whose first cell is their label.
+        notes: Paragraphs below the table.
+        text: Preformatted text, whose lines and spaces are kept.
+        draw: A function that saves the section's picture under a path. It writes no
+            file if there is nothing to show.
+    """
 
     title: str
     table: Sequence[Sequence[str]] = ()  # a header, and rows that start with a label
@@ -22,7 +36,7 @@ class Section(NamedTuple):
 
 
 class Report(NamedTuple):
-    """A title, what a reader must not miss, and the rest."""
+    """A title, the warnings that a reader must see first, and the sections."""
 
     title: str
     warnings: Sequence[str]
@@ -30,7 +44,10 @@ class Report(NamedTuple):
 
 
 def format_cell(value: object) -> str:
-    """Formats a number, or keeps a name from controlling a terminal or a picture.
+    """Returns a number, a name or None as the text of a table's cell.
+
+    Names come from the data, so their control characters are escaped. Those could
+    otherwise send commands to a terminal, or make a picture invalid.
 
     Example:
         >>> [format_cell(x) for x in (1234567.0, 1 / 3, "007")]
@@ -46,7 +63,11 @@ def format_cell(value: object) -> str:
 def format_records(
     records: Sequence[Mapping[str, Any]], empty: str | None = None
 ) -> list[list[str]]:
-    """Returns a header and rows. Without a word for `empty`, blank columns go."""
+    """Returns a table with a row for each record, below a header of their keys.
+
+    The word `empty` stands in for a missing value. Without that word, a dash does, and
+    a column that has no value at all is left out.
+    """
     filled = [{k: x for k, x in row.items() if x is not None} for row in records]
     keys = [key for key in records[0] if empty or any(key in row for row in filled)]
     rows = ([format_cell(row.get(key, empty)) for key in keys] for row in filled)
@@ -54,7 +75,10 @@ def format_records(
 
 
 def format_section(section: Section) -> Iterator[str]:
-    """Yields the lines for a terminal. A label that lacks room gets one of its own."""
+    """Yields a section's title, table and notes as lines for a terminal.
+
+    A row's label gets a line of its own if it is too long to stand beside the values.
+    """
     yield section.title
     values = format_table([row[1:] for row in section.table])
     room = max(TERMINAL_WIDTH - 2 - max(map(len, values), default=0), 16)

@@ -1,4 +1,9 @@
-"""Lays out the tables of a model that learns by sums as a journal prints them."""
+"""Lays out the results of a statistical model as a medical journal prints them.
+
+The models of `runtime/sums/`, such as regressions and survival curves, return their
+results as named tables of plain numbers. This module rounds the numbers, joins each
+estimate with its confidence interval, and makes a report's section of each table.
+"""
 
 import math
 from collections.abc import Iterator
@@ -16,7 +21,9 @@ from diamond.runtime.reports.sections import (
 from diamond.runtime.sums.contract import Records
 from diamond.runtime.sums.regressions.regression_tables import INTERCEPT
 
-MAX_TIMES = 11  # of a survival curve, in its table and under its picture
+# The table of a survival curve, and its numbers at risk, show at most this many times.
+MAX_TIMES = 11
+# A main table with no other keys than these is laid out as that of a regression.
 REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
@@ -25,7 +32,12 @@ SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 
 
 def describe_findings(findings: Findings) -> Iterator[Section]:
-    """Yields the sections in the order of a paper, except for the covariance."""
+    """Yields the sections in the order of a paper.
+
+    The counts of included and excluded rows come first, then the description of the
+    cohort, the main result, and any further tables. The covariance matrix is left out,
+    since it is meant for programs.
+    """
     tables = {name: [*map(_name_group, x)] for name, x in findings.tables.items()}
     main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
     is_repeated = main in tables.values()
@@ -52,6 +64,7 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
 
 
 def _spell_statistic(record: dict[str, Any]) -> dict[str, Any]:
+    """Spells out a row of fit statistics, as `AIC` for `aic`. Other rows stay."""
     if record.keys() != {"statistic", "value"}:
         return record
     name, value = record["statistic"], record["value"]
@@ -69,7 +82,7 @@ def _group(records: Records, key: str) -> dict[Any, Records]:
 
 
 def _name_group(record: dict[str, Any]) -> dict[str, Any]:
-    """Joins a group's level with the name of its column."""
+    """Replaces a row's `by` and `group` with one label, such as `arm=placebo`."""
     if not {"group", "by"} <= record.keys():
         return record
     name = "all" if record["group"] is None else f"{record['by']}={record['group']}"
@@ -77,7 +90,11 @@ def _name_group(record: dict[str, Any]) -> dict[str, Any]:
 
 
 def describe_flow(flow: Records) -> Section:
-    """Returns each site's counts, and those totals of which no part is withheld."""
+    """Returns the section on how many rows each site read, excluded and used.
+
+    A *site* is one holder of data, which may withhold a small count. A total over the
+    sites is shown only if all of its parts are known.
+    """
     counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
     totals = {key: None if None in x else sum(x) for key, x in counts.items()}
     flow = [row | {"site": "none"} if row["site"] is None else row for row in flow]
@@ -88,6 +105,11 @@ def describe_flow(flow: Records) -> Section:
 
 
 def _describe_cohort(records: Records) -> Section:
+    """Returns the table of baseline characteristics, with a column for each group.
+
+    A numeric variable gets its mean and standard deviation, and each level of a
+    categorical one gets its count and percentage.
+    """
     groups = _group(records, "group")
     lines: dict[str, dict[Any, str]] = {}
     spreads: dict[str, float | None] = {}
@@ -98,7 +120,8 @@ def _describe_cohort(records: Records) -> Section:
             cell += "" if row["share"] is None else f" ({100 * row['share']:.1f})"
         elif row["column"] is not None:
             label, deviation = f"{row['column']}, mean (SD)", row["standard_deviation"]
-            spread = spreads.setdefault(label, deviation)  # A line is rounded alike.
+            # The first group decides the decimals for all groups in this line.
+            spread = spreads.setdefault(label, deviation)
             cell = "{} ({})".format(*_round_alike([row["mean"], deviation], spread, 1))
         lines.setdefault(label, {})[row["group"]] = cell
     table = [["", *groups]]
@@ -108,7 +131,11 @@ def _describe_cohort(records: Records) -> Section:
 
 
 def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list[str]:
-    """Formats numbers with `decimals`, or more to resolve two digits of `spread`."""
+    """Formats numbers with the same number of decimals, which is at least `decimals`.
+
+    There are more if that is needed to show two significant digits of `spread`, such as
+    a standard deviation or the width of an interval.
+    """
     if spread:
         decimals = max(decimals, 1 - math.floor(math.log10(spread)))
 
@@ -138,6 +165,11 @@ def _format_p_value(p: float | None) -> str:
 def _describe_coefficients(
     rows: Records, class_name: str | None, findings: Findings
 ) -> Section:
+    """Returns the table and the forest plot of a regression's coefficients.
+
+    A multinomial regression has one such section for each class, which `class_name`
+    names. If the model has odds, rate or hazard ratios, the intervals are theirs.
+    """
     ratio = next((key for key in rows[0] if key.endswith("_ratio")), None)
     keys = ["coefficient", "lower", "upper"]
     keys = [ratio, "ratio_lower", "ratio_upper"] if ratio else keys
@@ -150,13 +182,17 @@ def _describe_coefficients(
         values = [row.get(key) for key in keys]
         numbers = [format_cell(row["coefficient"]), format_cell(error)]
         text, p_value = _format_interval(*values), _format_p_value(row.get("p_value"))
+        # A coefficient of 0 without a standard error was not fitted, as that of a
+        # category's reference level is not.
         if has_errors and not row["coefficient"] and error is None:
             numbers, p_value, text = ["", ""], "", "reference"
             if name not in references:
                 text, values = "not estimated", [None] * 3
         if name != INTERCEPT:
             estimates.append(Estimate(format_cell(name), text, *values))
-        elif ratio:  # Its exponential is an odds or a rate, and no ratio.
+        elif ratio:
+            # The intercept's exponential is the baseline odds or rate, and not a ratio.
+            # It is shown only if the model has no other coefficient.
             text = "" if rows[1:] else f"{ratio.removesuffix('_ratio')} {text}"
         table.append([format_cell(name), *numbers, text, p_value])
     if not has_errors:
@@ -168,9 +204,11 @@ def _describe_coefficients(
 
 
 def _describe_survival(records: Records, time_name: str) -> Section:
+    """Returns the survival curves, and a table of their values at a few times."""
     curves = _group(records, "group")
     times = sorted({row["time"] for row in records})
-    if (least := math.ceil(len(times) / MAX_TIMES)) > 1:  # Take the roundest stride.
+    if (least := math.ceil(len(times) / MAX_TIMES)) > 1:
+        # The table shows every n-th time, for the n whose time has the fewest digits.
         strides = range(least, 2 * least)
         times = times[:: min(strides, key=lambda i: len(f"{times[i]:f}".strip("0.")))]
     time_name = format_cell(time_name)

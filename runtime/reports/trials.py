@@ -1,4 +1,10 @@
-"""The reports of a sweep, and of a comparison that trained to a target."""
+"""Collects the reports of the two commands that train many times.
+
+`diamondc sweep` searches for hyperparameters, and `diamondc compare --to` trains
+several configurations to the same held-out quality. Each training is a *trial*. Both
+commands record their trials in a *journal*, a file that lets them resume, and the
+reports are made from what they have recorded.
+"""
 
 import contextlib
 from functools import partial
@@ -15,7 +21,7 @@ from diamond.runtime.sweeps.standings import read_standings
 
 
 def report_sweep(directory: Path) -> Report:
-    """Reports all trials of one scheme's search, which may still go on."""
+    """Reports the trials in a search's directory, even while the search goes on."""
     search, meta = read_standings(directory)
     paused = (trial.number for trial in search.trials if trial.status == "paused")
     warnings = [f"Trial {number} has not finished." for number in paused]
@@ -32,7 +38,11 @@ def report_sweep(directory: Path) -> Report:
 
 
 def report_comparison(journal: Path) -> Report:
-    """Reports the latest comparison that ended with this journal."""
+    """Reports the latest comparison that has finished with this journal.
+
+    Raises:
+        SetupError: If no result is stored beside the journal, or the result is damaged.
+    """
     with contextlib.suppress(TypeError, KeyError):
         result = open_result(journal, print).get(("result",))
         draw = partial(plot_speedups, result["picture"])

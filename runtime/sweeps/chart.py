@@ -1,4 +1,7 @@
-"""Draws a search: the curves of its trials, and their values against each domain.
+"""Draws the result of a hyperparameter search.
+
+The first panel has the held-out curve of each trial. Each further panel plots the
+trials' results against one of the settings that were varied.
 
 Import this module lazily, since matplotlib is an optional dependency.
 """
@@ -18,7 +21,8 @@ from diamond.runtime.sweeps.standings import Standings
 
 NUM_COLUMNS = 3
 GREY = "#999999"
-ABOVE = 1.04  # in heights of a panel
+# Trials without a value to plot are marked at this multiple of a panel's height.
+ABOVE = 1.04
 MARKS: dict[str, dict[str, Any]] = {
     "finished": {"marker": "o", "color": COLOURS[0]},
     "pruned": {"marker": "o", "color": GREY, "markerfacecolor": "none"},

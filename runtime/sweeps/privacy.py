@@ -1,7 +1,9 @@
-"""What a sweep of private runs spends, and what its best trial can therefore promise.
+"""Adds up the privacy budget that a search's differentially private trials spend.
 
-Each trial keeps its own `epsilon`, but the choice of the best depends on all of them.
-So the chosen values and the chosen model have the total of all trials as their promise.
+Each trial is a training run with its own guarantee of `epsilon` and `delta`. The choice
+of the best trial depends on all of them, however. So the guarantee for the chosen
+hyperparameters and the chosen model is the sum over all trials. The figures come from a
+*ledger*, the file in which each private run books what it spends.
 """
 
 from typing import Any
@@ -15,8 +17,9 @@ _CHOICE = "this model's choice among "
 
 
 def count_spent(search: Search) -> dict[str, Any] | None:
-    """Returns the `epsilon` and `delta` of all `trials`, if any trained privately."""
-    # A private sweep needs a policy, whose ledger also has pruned and failed trials.
+    """Returns the `epsilon` and `delta` of all `trials`, or None without privacy."""
+    # A private sweep must have a `policy` that limits its budget. The search's ledger
+    # therefore has every trial, including those that were pruned or have failed.
     ledger = read_ledger(search.directory / PRIVACY_FILE)
     if not ledger.runs:
         return None
@@ -35,7 +38,11 @@ def describe_choice(search: Search) -> str | None:
 
 
 def record_choice(search: Search) -> None:
-    """Adds that sentence to the best trial's promise, for `status` and `report`."""
+    """Adds the sentence of `describe_choice` to the best trial's stored guarantee.
+
+    It is listed among what the trial's own `epsilon` does not cover, where `diamondc
+    status` and `diamondc report` show it. It replaces any earlier such sentence.
+    """
     if (best := search.best) and (choice := describe_choice(search)):
         with edit_ledger(search.find_run(best) / PRIVACY_FILE) as ledger:
             outside = ledger.promise.get("outside", ())

@@ -1,8 +1,10 @@
 """Lets trials that differ only in the optimizer's numbers share one compiled program.
 
-Those numbers are kept in the optimizer's state, so trials take turns in the program.
-Unlike members side by side, that needs no more devices or memory than one run, and a
-trial that ends early leaves its time to the next.
+A *trial* is one training run of a hyperparameter search. Numbers such as the learning
+rate are kept in the optimizer's state instead of being compiled in, so trials can use
+the same program one after the other. Unlike training them side by side, that needs no
+more devices or memory than one run, and a trial that ends early leaves its time to the
+next.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,15 +18,16 @@ from diamond.runtime.tasks.varied import vary_task
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.trial import share_program
 
-# A session holds its data as well as its program.
+# Few sessions are kept, since each holds its data as well as its program.
 MAX_KEPT = 4
 NUM_EVALUATIONS = 10
-# Among a checkpoint's settings. It keeps `diamondc run` from resuming such a state.
+# A checkpoint lists this among its settings, so that `diamondc run` refuses to resume
+# an optimizer's state that has the extra numbers.
 NUMBERS_FIELD = "numbers that a sweep keeps in the optimizer"
 
 
 class Programs:
-    """The latest sessions of one search."""
+    """A cache of a search's latest sessions, each with its data and its program."""
 
     def __init__(
         self, open_scheme: Callable[..., Session], paths: Sequence[str]
@@ -41,7 +44,7 @@ class Programs:
             if found and can_vary_in_state(scheme, path):
                 keywords, numbers[path] = found
                 blank = _blank_number(blank, keywords)
-        # A student is trained from the result, and has no part in the score.
+        # Distillation follows the training, and does not affect the trial's score.
         scheme = replace(scheme, distill=None)
         key = replace(scheme, train=replace(scheme.train, optimizer=blank))
         if scheme in self._sessions:
@@ -53,14 +56,15 @@ class Programs:
             shared = self._open(scheme)
             try:
                 task = vary_task(shared.task, optimizer, numbers)
-            except ValueError:  # An own optimizer needs one of them as a constant.
+            except ValueError:  # The user's optimizer needs a number as a constant.
                 task, key, numbers = shared.task, scheme, {}
             shared = replace(shared, task=task)
         self._sessions[key] = shared
 
         train = replace(shared.scheme.train, optimizer=optimizer)
-        # `keep` and `stop` depend on the evaluations, so theirs stay as they are.
-        # Passes end when the model has converged, which may be long before `steps`.
+        # Pruning needs evaluations, so a scheme without any gets some. There are none
+        # to add if they would change what `keep` or `stop` does, if a policy forbids
+        # them, or if the model is fitted in passes, which may end long before `steps`.
         is_unpaced = find_regime(scheme.model).step_reads_all_rows
         is_unpaced |= not allows_extra_evaluations(scheme)
         if not (train.evaluate or train.keep or train.stop or is_unpaced):
@@ -72,6 +76,7 @@ class Programs:
 
 
 def _blank_number(call: Call, keywords: Sequence[str]) -> Call:
+    """Returns an optimizer's call with "" for the nested argument at `keywords`."""
     first, *rest = keywords
     arguments = dict(call.arguments)
     inner = arguments.get(first)

@@ -19,12 +19,12 @@ from optuna.trial import TrialState, create_trial
 from diamond.dsl.vocabulary.vary import Choice, Domain
 from diamond.runtime.sweeps.trial import Trial
 
-# So many trials are drawn at random, before the results so far guide the choice.
+# This many trials are drawn at random, before the results so far guide the choice.
 NUM_RANDOM = 8
-# So many trials must have come as far as one, before it is pruned.
+# A trial is pruned only if this many finished ones can be compared with it.
 NUM_PEERS = 3
 NUM_DRAWS = 20
-# optuna takes a step as the same budget in all trials, so it gets shares of this.
+# Trials may differ in length, so optuna gets their steps scaled to this common length.
 FULL_LENGTH = 10**9
 _STATES = {"pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
 
@@ -52,7 +52,7 @@ class Proposer:
         self._tried.append(trial.values)
         self._num_trained += trial.status != "failed"
         curve, value = self._scale(trial, length), None
-        if trial.status == "diverged":  # Its surroundings are shunned.
+        if trial.status == "diverged":  # The worst value steers proposals away.
             curve, value = {}, math.inf
         elif trial.status == "finished" and trial.value is not None:
             value = self._sign * trial.value
@@ -71,13 +71,13 @@ class Proposer:
         for draw in range(NUM_DRAWS):
             entropy = (self._seed, len(self._tried), draw)
             seed = int(np.random.SeedSequence(entropy).generate_state(1)[0])
-            # The estimator tends to repeat its favourite, which chance does not.
+            # The estimator tends to repeat itself, so the later draws are random.
             if self._num_trained < NUM_RANDOM or draw >= NUM_DRAWS // 2:
                 self._study.sampler = RandomSampler(seed)
             else:
                 self._study.sampler = TPESampler(seed=seed, n_startup_trials=0)
             asked = self._study.ask(self._space)
-            self._study.tell(asked, state=TrialState.FAIL)  # Samplers ignore those.
+            self._study.tell(asked, state=TrialState.FAIL)  # Samplers then ignore it.
             values = {d.path: _format(d, asked.params[d.path]) for d in self._domains}
             if values not in self._tried:
                 return values

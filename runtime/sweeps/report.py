@@ -1,4 +1,8 @@
-"""The result of a sweep, as text and as JSON."""
+"""Formats the result of a hyperparameter search, as text and as JSON.
+
+The text ranks the *trials*, the training runs with different values, and gives the
+command that repeats the best one.
+"""
 
 import shlex
 from collections import Counter
@@ -15,7 +19,7 @@ from diamond.runtime.sweeps.standings import Standings
 from diamond.runtime.sweeps.trial import Trial
 
 MAX_ROWS = 10
-# A best value within this share of a range from its end may lie beyond the range.
+# If the best value is within this share of a range's end, a better one may lie beyond.
 MARGIN = 0.05
 
 
@@ -89,7 +93,7 @@ def tabulate_trials(search: Standings) -> list[list[str]]:
 
 
 def describe_edges(search: Standings, best: Trial) -> list[str]:
-    """Says which of the best values may lie beyond their ranges."""
+    """Returns advice for each value of the best trial near an end of its range."""
     texts = []
     for domain in search.domains:
         if isinstance(domain, Range) and len(search.trials) > MAX_ROWS:

@@ -1,4 +1,10 @@
-"""Runs a sweep: hands out slices of time until it is used up, or no trial is left."""
+"""Runs a hyperparameter sweep, until its time is used up or no trial is left.
+
+A sweep has one *search* for each scheme, or training configuration, and a search
+consists of *trials*, which are training runs with different values. The searches take
+turns on the devices, each for a *slice* of time. If several processes train together,
+the first one makes every decision and sends it to the others.
+"""
 
 import contextlib
 import math
@@ -24,7 +30,7 @@ from diamond.runtime.training.result import TrainingResult
 
 # A slice ends with a checkpoint, so a kill loses no more than this.
 MAX_SLICE_SECONDS = 600.0
-# Each search gets at least so many slices from an equal share of a limited time.
+# If the time is limited, a search's equal share is cut into at least this many slices.
 MIN_SLICES = 8
 
 Choose = Callable[[Sequence[History], Sequence[float]], int]
@@ -40,6 +46,9 @@ def run_sweep(
 ) -> None:
     """Trains until the searches have had `seconds` in all, earlier commands included.
 
+    `note` receives the progress. A simulation can replace `choose`, which picks the
+    search that trains next, and `clock`.
+
     Raises:
         SetupError: If a directory cannot be used, or another sweep is using it.
     """
@@ -53,6 +62,7 @@ def run_sweep(
         return due[choose(histories, [x.seconds for x in due])] if due else None
 
     def find_slice() -> tuple[int, int, dict[str, str], float] | None:
+        """Returns a search's index, a trial's number and values, and the time left."""
         left = seconds - sum(search.seconds for search in searches)
         while left > 0 and (due := find_due()):
             if trial := due.find_next():
@@ -65,7 +75,9 @@ def run_sweep(
     with contextlib.ExitStack() as stack:
         for search in searches:
             peers.run_on_first(partial(_claim, search, searches, stack))
-            if peers.rank == 0:  # A sweep that is interrupted has chosen too.
+            if peers.rank == 0:
+                # Even an interrupted sweep has a best trial, whose privacy guarantee
+                # must mention the other trials.
                 stack.callback(record_choice, search)
             ended = sum(trial.status != "paused" for trial in search.trials)
             more = f"{ended} have ended" if ended else "repeat the command to go on"
@@ -80,7 +92,11 @@ def run_sweep(
 
 
 def open_best(search: Search) -> TrainingResult | None:
-    """Gives all processes the trials, and returns the finished run of the best."""
+    """Returns the result of the best trial, or None if no trial has finished.
+
+    All processes must call this, and each receives the trials from the first. The best
+    run is complete, so resuming it only loads its result.
+    """
     peers = search.options.peers
     rows = peers.run_on_first(lambda: [trial.to_json() for trial in search.trials])
     search.trials = [Trial(**row | {"points": dict(row["points"])}) for row in rows]
@@ -91,13 +107,15 @@ def open_best(search: Search) -> TrainingResult | None:
         set_precision(session.scheme.train.precision)
         out = search.find_run(best)
         result = run_session(session, out, NoProgress(), ledger_dir=out.parent)
-    peers.run_on_first(partial(record_choice, search))  # The run rewrote its promise.
+    # Resuming has rewritten the run's privacy guarantee without the other trials.
+    peers.run_on_first(partial(record_choice, search))
     return result
 
 
 def _claim(
     search: Search, searches: Sequence[Search], stack: contextlib.ExitStack
 ) -> None:
+    """Locks a search's directory until `stack` is closed, and reads its journal."""
     first = next(other for other in searches if other.directory == search.directory)
     if first is not search:
         names = (each.subject.source.name for each in (first, search))

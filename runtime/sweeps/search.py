@@ -1,8 +1,13 @@
-"""The *search* of one scheme: its trials so far, and the journal that keeps them.
+"""Keeps the state of one hyperparameter search, and decides on its next trial.
 
-runs/sweeps/digits-1f3a9c/   the scheme's name, and a digest of what decides a trial
-  journal.jsonl
-  trial-7/                   a run directory; only the best keeps its checkpoints
+A *search* varies the settings that one *scheme*, or training configuration, lists in
+its `vary` block. A *trial* is a training run with one choice of their values. The
+search's directory is named after the scheme and a digest of all that affects a trial's
+result, so the same command finds it again and resumes:
+
+    runs/sweeps/digits-1f3a9c/
+      journal.jsonl    the values and the result of each trial
+      trial-7/         a run directory; only the best keeps its checkpoints
 """
 
 import contextlib
@@ -53,18 +58,19 @@ from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.proposals import Proposer
 
-# So many trials in a row may fail. They cost little, and do not count as trials.
+# A search ends after this many failed trials in a row. Failed trials cost little, so
+# they do not count towards the user's limit on trials.
 MAX_FAILURES = 50
 
 
 class Subject(NamedTuple):
-    """A file to search.
+    """A `.diamond` file whose settings are to be searched.
 
     Attributes:
-        source: Its text.
-        overrides: The user's `--set`.
-        start: The scheme as written, with a value of its domain for any `auto`.
-        domains: What trials vary.
+        source: The file's text.
+        overrides: The user's `--set` options.
+        start: The scheme as written, in which each `auto` has one of its listed values.
+        domains: For each setting that varies, its range or its list of values.
     """
 
     source: Source
@@ -98,13 +104,15 @@ class Options(NamedTuple):
     """What all searches of a sweep share.
 
     Attributes:
-        out: The directory of their directories.
+        out: The directory in which each search gets its own.
         criterion: What makes a trial the best. By default `train.keep`, or the loss.
-        max_trials: The most trials of each, if they are limited.
-        prunes: Whether trials that lag behind are ended.
+        max_trials: The most trials of each search, if they are limited.
+        prunes: Whether trials that lag behind are ended early.
         code: A digest of the user's Python files.
-        peers: All train each trial. The first alone decides, and keeps the journal.
-        parts: Replace those of the scheme, as `data` does.
+        peers: The processes that train each trial together. The first alone decides,
+            and writes the journal.
+        parts: A model, loss or optimizer from Python, which replaces the scheme's.
+        data: A dataset from Python, which replaces the scheme's.
     """
 
     out: Path
@@ -118,10 +126,14 @@ class Options(NamedTuple):
 
 
 class Search(Standings):
-    """Opens a scheme as it is written, which shows most reasons why it cannot train.
+    """A search that can start, resume and record trials.
+
+    The constructor opens the model and the data of the scheme as written, so that most
+    mistakes show before the first trial.
 
     Attributes:
-        history: The best signed value, after so many seconds of training.
+        history: Pairs of the seconds trained and the best value until then. Values are
+            multiplied by `sign`, so that lower is better.
     """
 
     def __init__(self, subject: Subject, options: Options, note: LogFn) -> None:
@@ -208,14 +220,18 @@ class Search(Standings):
             self._is_exhausted = True
             return None
         trial = Trial(len(self.trials) + 1, values)
-        # What is there belongs to a trial whose line of the journal was lost.
+        # An existing directory is from a trial whose line in the journal was lost.
         shutil.rmtree(self.find_run(trial), ignore_errors=True)
         self.trials.append(trial)
         self.keep(trial)
         return trial
 
     def charge(self, trial: Trial, size: float, limit: float) -> str | None:
-        """Books the bytes that a trial will send, or ends the search and says why."""
+        """Books the `size` bytes that a trial will send against the policy's `limit`.
+
+        If all trials together would exceed it, the search ends, and the result is
+        advice for the user. Otherwise the result is None.
+        """
         sent = sum(self._journal.get(("bytes", n)) or 0 for n in range(1, trial.number))
         if sent + size > limit:
             self._is_exhausted = True
@@ -229,7 +245,8 @@ class Search(Standings):
         privacy, policy = scheme.train.privacy, scheme.policy
         if privacy is None or policy is None:
             return None
-        # A paused trial has its booking already, under the name in its own ledger.
+        # A paused trial has already booked its budget, which must not count twice. The
+        # ledger in the trial's own directory has the name of that booking.
         own = next(iter(read_ledger(self.find_run(trial) / PRIVACY_FILE).runs), "")
         ledger = read_ledger(self.directory / PRIVACY_FILE)
         booking = Booking(privacy.epsilon, privacy.delta, 0, {})
@@ -262,13 +279,13 @@ class Search(Standings):
         return max(trial.step, 1)
 
     def keep(self, trial: Trial) -> None:
-        """Writes a trial to the journal. Call it once only for one that has ended."""
+        """Writes a trial to the journal. An ended trial must be written only once."""
         key = "trial", trial.number
         self._journal.put_all({key: trial.to_json(), ("history",): self.history})
         if trial.status != "paused":
             if self._proposer:
                 self._proposer.add(trial, self._find_length(trial))
-            # The second may have been the best until now.
+            # The trial that now ranks second may have been the best until now.
             self._discard_checkpoints([trial, *sorted(self.trials, key=self.rank)[:2]])
 
     def _discard_checkpoints(self, trials: Sequence[Trial]) -> None:
@@ -281,7 +298,8 @@ class Search(Standings):
 
 def _hash_listed_files(domains: Sequence[Domain], root: Path) -> str:
     """Returns a digest of whatever files the strings in lists name, such as data."""
-    # Other strings are masks, and `"*"` would match the sweep's own files.
+    # The strings of other settings are patterns of parameter names, and `"*"` as a file
+    # name would match the sweep's own files.
     listed = [d for d in domains if d.path.startswith(("data.", "train.pretrained"))]
     texts = (
         x for domain in listed if isinstance(domain, Choice) for x in domain.values

@@ -1,23 +1,24 @@
-"""Decides which of several searches gets the devices next.
+"""Decides which of several hyperparameter searches gets the devices next.
 
-The one whose best value has lately improved the most in a second is expected to go on
-so. Whatever it promises, none falls below a quarter of an equal share of the time.
+The search whose best value has recently improved the fastest is expected to go on
+improving, and is preferred. Every search still gets at least a quarter of an equal
+share of the time, so that none is starved.
 """
 
 from collections.abc import Sequence
 from itertools import pairwise
 
-# The best value so far, lower being better, after so many seconds of training.
+# A history has pairs of the seconds trained and the best value so far. Lower is better.
 History = Sequence[tuple[float, float]]
 
 LEAST_SHARE = 0.25
-# A gain at half a search's age counts 2 ** -RECENCY of one just now. A search improves
-# in leaps, so the last slice alone would mostly promise nothing.
+# An improvement halfway through a search's time counts 2 ** -RECENCY as much as one
+# just now. Older ones must count, since a search improves in rare leaps.
 RECENCY = 4
 
 
 def estimate_gain(history: History) -> float:
-    """Returns the gain a second that a search promises, from two or more values.
+    """Returns a search's recent improvement per second, from two or more values.
 
     Example:
         >>> steady = [(t / 100, 5 - t / 50) for t in range(1, 1000)]
@@ -36,13 +37,13 @@ def choose_next(histories: Sequence[History], seconds: Sequence[float]) -> int:
     """Returns the index of the search that trains next.
 
     Args:
-        histories: Of each search that has more to do.
+        histories: The history of each search that has more to do.
         seconds: The time that each has had.
     """
     indices = sorted(range(len(seconds)), key=seconds.__getitem__)
     if seconds[indices[0]] <= LEAST_SHARE * sum(seconds) / len(seconds):
         return indices[0]
-    # One that has shown nothing yet is owed an equal share, and no more.
+    # A search with too few values for an estimate gets up to an equal share.
     for index in indices:
         if len(histories[index]) < 2 and seconds[index] <= sum(seconds) / len(seconds):
             return index

@@ -1,7 +1,9 @@
-"""Trains a trial for a *slice* of time: until it ends, or is asked to pause.
+"""Trains one trial of a hyperparameter search for a *slice* of time.
 
-A trial is an ordinary run in a directory of its own, so it evaluates, stops early,
-saves and resumes as it would under `diamondc run`.
+A *trial* is an ordinary run in a directory of its own, so it evaluates, stops early,
+saves and resumes as it would under `diamondc run`. A slice ends when the trial does,
+when its time is up, or when another search should get the devices. A trial that lags
+behind the finished ones is *pruned*, which ends it for good.
 """
 
 import contextlib
@@ -29,12 +31,13 @@ from diamond.runtime.training.session import Session
 from diamond.runtime.training.stop_requests import PausedError
 from diamond.runtime.training.trial import Outcome, Status, run_trial
 
-# Before this share of its steps, a trial with a high rate often looks worse than it is.
+# No trial is pruned before this share of its steps, since one with a high learning rate
+# often looks worse than it is at first.
 GRACE = 1 / 3
-# A slice lasts so many times as long as resuming took, if it is the shares that end it.
+# A slice yields to another search only after this many times as long as resuming took.
 LEAST_PAYOFF = 20
 PROGRESS_SECONDS = 10
-# So long a process in which a trial has failed waits for it to fail in the others.
+# A process in which a trial has failed waits this long for it to fail in the others.
 FAILURE_SECONDS = 120
 
 
@@ -46,8 +49,8 @@ class Slice(Progress):
     """One stretch of a trial. It follows the training loop, and keeps the time.
 
     Args:
-        search: Whose trial it is.
-        trial: Changed as it trains, and kept in the journal.
+        search: The search to which the trial belongs.
+        trial: The trial, which is updated and written to the journal as it trains.
         note: Receives warnings and progress.
         max_seconds: The slice ends at the first step after so long.
         is_outbid: Asked after evaluations whether another search should go on.
@@ -116,7 +119,7 @@ class Slice(Progress):
 
         if refusal := self._peers.run_on_first(find_refusal):
             return Outcome("paused", reason=refusal)
-        _ = session.program  # Building it is no part of resuming.
+        _ = session.program  # This builds it outside the time measured for resuming.
         self._resuming_since = self._clock()
         try:
             result = run_session(
@@ -135,6 +138,7 @@ class Slice(Progress):
         return Outcome(status, [(result.steps, value)])
 
     def _warn_of_doubts(self, session: Session) -> None:
+        """Warns if this trial's metric cannot be compared with that of the others."""
         search = self._search
         scheme, start = session.scheme, search.subject.start.scheme
         is_split_alike = (scheme.data, scheme.train.seed) == (
@@ -156,9 +160,10 @@ class Slice(Progress):
             raise _PrunedError
 
     def _receive(self, step: int, value: float) -> bool:
+        """Records an evaluation, and returns whether the trial is to be pruned."""
         search, trial = self._search, self._trial
         self._note_value(step, value)
-        # Later points are from before a kill or a rollback.
+        # Points at later steps are left from before a kill or a rollback.
         trial.points = {s: x for s, x in trial.points.items() if s < step}
         if trial.value is not None:
             trial.points[step] = value
@@ -221,10 +226,10 @@ class Slice(Progress):
         self._resuming_since += self._clock() - start
 
     def report_signal(self, number: int) -> None:
-        """Remembers it, since the trial may end before the loop can stop."""
+        """Remembers a stop signal, since the trial may end before the loop sees it."""
         self._signal = number
 
     def note(self, text: str) -> None:
-        """Passes on warnings and signals, and drops what every run says."""
+        """Passes on warnings and any note after a stop signal, and drops the rest."""
         if isinstance(text, WarningNote) or self._signal is not None:
             self._note(text)

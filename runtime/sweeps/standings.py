@@ -1,4 +1,9 @@
-"""The trials of a search and their order, which its journal alone is enough for."""
+"""Ranks the trials of a hyperparameter search.
+
+A *trial* is one training run with one choice of values, and the search records each in
+a file, its *journal*. The ranking needs nothing but that file, so `diamondc report` can
+show a search without its model or its data.
+"""
 
 import contextlib
 import math
@@ -15,18 +20,28 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import JOURNAL_FILE
 from diamond.runtime.sweeps.trial import Trial, read_trial
 
-SEARCH_KEY = ("search",)  # in the journal: what was searched, for reports
+# Under this key, the journal describes what was searched, so that a report can say it.
+SEARCH_KEY = ("search",)
 
 
 @dataclass(eq=False)
 class Standings:
-    """What a search varies and ranks by, and how far it has come."""
+    """What a search varies, by which metric it ranks, and its trials so far.
+
+    Attributes:
+        name: The name of the scheme, the training configuration that is searched.
+        metric: The held-out metric that ranks the trials.
+        sign: 1 if a lower metric is better, -1 if a higher one is, and 0 if the journal
+            does not say.
+        domains: For each setting that varies, its range or its list of values.
+        trials: The trials in the order of their start. Only the last may be paused.
+    """
 
     name: str
     metric: str
-    sign: int  # 1 if a lower metric is better, -1 if a higher, and 0 if that is unknown
+    sign: int
     domains: tuple[Domain, ...]
-    trials: list[Trial] = field(default_factory=list)  # Only the last may be paused.
+    trials: list[Trial] = field(default_factory=list)
 
     @property
     def best(self) -> Trial | None:
@@ -40,7 +55,7 @@ class Standings:
         return trial.status != "finished", value
 
     def describe(self, scheme: Scheme) -> dict[str, Any]:
-        """Returns what the journal keeps under `SEARCH_KEY`, before any trial."""
+        """Returns the journal's entry under `SEARCH_KEY`, written before any trial."""
         origin = {"scheme": emit_scheme(scheme), "versions": read_versions()}
         return asdict(self) | origin
 
@@ -54,7 +69,14 @@ class Standings:
 
 
 def read_standings(directory: Path) -> tuple[Standings, dict[str, Any]]:
-    """Returns the search in a directory, and its `scheme` and `versions`."""
+    """Returns the search in a directory, and the journal's entry that describes it.
+
+    That entry has the text of the `scheme` and the `versions` of the libraries. It is
+    empty if the journal has only trials.
+
+    Raises:
+        SetupError: If the journal does not say what was searched.
+    """
     way_out = "repeat `diamondc sweep`, which trains nothing twice"
     path = directory / JOURNAL_FILE
     journal = Journal([path], print, command="sweep", way_out=way_out)

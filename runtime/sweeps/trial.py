@@ -1,4 +1,8 @@
-"""A *trial*: one training of a scheme, with one value for each line of its `vary`."""
+"""Defines a *trial* of a hyperparameter search, and its form in JSON.
+
+A trial is one training run, with one value for each setting in the `vary` block of a
+`.diamond` file. The search stores its trials in a file, the *journal*, to resume.
+"""
 
 import contextlib
 import math
@@ -17,10 +21,10 @@ class Trial:
 
     Attributes:
         number: Its position in the search, from 1.
-        values: The text that `--set` would get, by path.
+        values: The value of each varied setting by its path, as `--set` takes it.
         status: `paused` until it has ended, and `failed` if it could not be trained.
-        step: How far it has come.
-        value: The held-out metric there, or None if that is unknown or not finite.
+        step: The latest step at which it was evaluated.
+        value: The held-out metric at that step, or None if unknown or not finite.
         points: The metric at each of its regular evaluations, by step.
         seconds: All the time that it took.
         reason: Why it failed or diverged.
@@ -47,7 +51,7 @@ class Trial:
         numbers = {}
         for path, text in self.values.items():
             digits, _, unit = text.partition(" ")
-            with contextlib.suppress(ValueError, KeyError):  # such as a term
+            with contextlib.suppress(ValueError, KeyError):  # It may be no number.
                 number = parse_number(digits)
                 factor = UNITS[QUANTITY_BY_UNIT[unit]][unit] if unit else 1
                 exact = Fraction(str(number)) * factor
@@ -55,7 +59,7 @@ class Trial:
         return numbers
 
     def to_json(self) -> dict[str, Any]:
-        """Returns it as the journal has it."""
+        """Returns the trial in the form that the journal stores."""
         return {**vars(self), "points": sorted(self.points.items())}
 
 

@@ -1,5 +1,11 @@
-"""Estimates a step's operations and memory from its trace, without compiling it.
+"""Estimates a training step's operations and memory, without compiling it.
 
-Start with `estimates.py`, which adds them to a plan. `abstract_step.py` traces the
-step, `count_work.py` counts its operations, and `liveness.py` finds its peak memory.
+Start with `estimates.py`, which adds the estimates to the *plan*, the compiler's
+intermediate representation. `abstract_step.py` first traces the step from shapes alone,
+which gives a jaxpr. `count_work.py` counts its operations for the cost model. For the
+memory, `dataflow.py` flattens the jaxpr into a graph, and `liveness.py` finds the peak
+of the arrays that are alive at once.
+
+`model_flops.py` stands apart. It counts the operations that the model itself needs,
+from which a run reports its utilization of the devices.
 """

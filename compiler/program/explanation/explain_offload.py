@@ -1,4 +1,8 @@
-"""The lines of `explain` about `offload`: host memory, copies, and what they cost."""
+"""Reports on state that is offloaded to host memory, for `diamondc explain`.
+
+The sections show how much memory the host needs, how many bytes a step copies between
+host and device, and how long the device waits for those copies.
+"""
 
 import math
 
@@ -11,8 +15,9 @@ from diamond.compiler.cost.transfers import (
 from diamond.compiler.plan import IN_HOST_MEMORY, Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
 
-DEFAULT_PINNED_GIB = 64  # XLA's limit for a GPU
-# For the two layers whose old and new state coexist, and for the allocator's gaps.
+DEFAULT_PINNED_GIB = 64  # By default, XLA pins at most this much host memory for a GPU.
+# The margin allows for the two layers whose old and new state coexist, and for the
+# allocator's gaps.
 _MARGIN = 1.25
 
 
@@ -25,7 +30,7 @@ def describe_host_memory(plan: Plan) -> dict[str, list[str]]:
     lines = format_table(
         [[n.removesuffix(IN_HOST_MEMORY), format_bytes(x)] for n, x in sizes.items()]
     )
-    if plan.has_host_tables:  # They are not pinned.
+    if plan.has_host_tables:  # Embedding tables on the host are not pinned.
         return {"host memory per device": lines}
     limit = math.ceil(_MARGIN * total / 2**30)
     if limit > DEFAULT_PINNED_GIB:

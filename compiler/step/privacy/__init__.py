@@ -1,5 +1,6 @@
-"""The gradient of a differentially private step. Start with `private.py`.
+"""Computes the gradient of a differentially private step (DP-SGD).
 
-It clips and sums the gradients of single examples (`example_gradients.py`), and adds
-Gaussian noise from a secret key (`secret_noise.py`).
+Start with `private.py`. It first clips and sums the gradients of single examples
+(`example_gradients.py`), and then adds Gaussian noise that is drawn from a secret key
+(`secret_noise.py`). `runtime/privacy/` samples the examples and keeps the budget.
 """

@@ -38,7 +38,7 @@ class ArgumentSpec:
         multiple_of: Values must be divisible by this number.
         allowed_numbers: Like `choices`, for integers.
         choices: The allowed strings. Empty allows any.
-        family: If the value is itself a term, the key in `tables.FAMILIES` of the
+        family: If the value is itself a term, the key in `registry.FAMILIES` of the
             allowed terms, or `"optimizer"`.
         allows_schedule: Whether `X for N steps, then Y` is allowed.
         is_identifier: Whether the value must be a valid name, written without quotes.

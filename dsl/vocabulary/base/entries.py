@@ -1,4 +1,4 @@
-"""The row types of the vocabulary's registry (see `tables`).
+"""The row types of the vocabulary's registry (`dsl/vocabulary/registry.py`).
 
 A row binds a name in the language, such as `int8`, to the dataclass that holds its
 arguments (a term). Rows for models, codecs and consistency rules also declare

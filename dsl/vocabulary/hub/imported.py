@@ -1,4 +1,7 @@
-"""`model imported`, and the files of the folder that `diamondc import` writes."""
+"""Declares `model imported`, and names the files of the folder that it reads.
+
+`diamondc import` writes that folder from a pretrained PyTorch model.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
@@ -18,7 +21,8 @@ LIBRARY_FILES = (
 # No other file of a folder is read, kept or sent.
 MAX_FILE_BYTES = dict.fromkeys((GRAPH_FILE, PREPROCESSING_FILE, *LIBRARY_FILES), 2**26)
 MAX_FILE_BYTES["model.safetensors"] = 2**40
-KEPT_FOLDER = "imported"  # in a run directory, with all files but the weights
+# A run keeps a copy of all files but the weights in this folder of its directory.
+KEPT_FOLDER = "imported"
 
 
 @record

@@ -1,11 +1,17 @@
-"""Tells how a parameter is trained, from its path such as `blocks/0/mlp/up/kernel`."""
+"""Tells how a parameter is trained, from its path such as `blocks/0/mlp/up/kernel`.
+
+Each of `train.groups` selects parameters by patterns, and may freeze them or give them
+their own optimizer. Under LoRA (`train.adapt`), all but the adapters are frozen by
+default.
+"""
 
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
 from diamond.dsl.vocabulary.training import Group, Train
 
-ADAPTER_KEY = "adapter"  # Attribute of a layer, and thus a part of parameter paths.
+# A layer holds its LoRA factors in this attribute, which thus appears in their paths.
+ADAPTER_KEY = "adapter"
 
 
 def find_adapted_layer(path: str) -> str | None:
@@ -27,7 +33,8 @@ def find_group(train: Train, path: str) -> Group:
         layer = find_adapted_layer(path)
         is_frozen = layer is None
         if layer is not None and not is_target(layer, train.adapt.targets or ["*"]):
-            return Group((), frozen=True)  # It only keeps the blocks alike.
+            # This adapter exists only to give all blocks the same structure.
+            return Group((), frozen=True)
     for group in train.groups:
         if any(fnmatchcase(path, pattern) for pattern in group.paths):
             return group

@@ -1,4 +1,9 @@
-"""Looks up what a model's way of learning needs, as its row states it."""
+"""Looks up a model's *regime*, which is its way of learning.
+
+Neural networks learn by gradient descent on batches. Statistical models, such as
+regressions, learn from sums over all rows, in fp64 on the CPU. A built-in model's row
+in `dsl/vocabulary/registry.py` states its regime.
+"""
 
 from diamond.dsl.vocabulary.base.entries import BY_SUMS, ModelEntry, Regime
 from diamond.dsl.vocabulary.plugins import PluginSums
@@ -18,13 +23,15 @@ def find_regime(model: object) -> Regime:
 
 def find_model_entry(model: object) -> ModelEntry:
     """Returns the row of a built-in model, or one with defaults for any other."""
-    # A term outlives its row in `FAMILIES` if a later plugin takes its name.
+    # A plugin's model is recognized by its class, since it loses its row in the
+    # registry if a later plugin takes the same name.
     regime = BY_SUMS if isinstance(model, PluginSums) else Regime()
     rows = (row for row in MODELS if isinstance(model, row.term))
     return next(rows, None) or ModelEntry("", type(model), regime=regime)
 
 
 def has_clusters(model: object) -> bool:
-    """Returns whether a model's standard errors need the `group` of each row."""
-    is_built_in = bool(find_model_entry(model).name)  # A plugin's words are its own.
+    """Returns whether a model has clustered standard errors, which need a `group`."""
+    # A plugin's model may use the name `errors` for something else.
+    is_built_in = bool(find_model_entry(model).name)
     return is_built_in and getattr(model, "errors", None) == "clustered"

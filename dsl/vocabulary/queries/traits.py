@@ -3,7 +3,7 @@
 The replicas along a mesh axis are configured by a centralization (the communication
 topology), a consistency rule (when to exchange) and a codec. The legality checks,
 the compiler and the reference engine use the tuples below with `isinstance`. Most are
-derived from the flags in `tables` (see `entries`), so they include new algorithms
+derived from the flags in `dsl/vocabulary/registry.py`, so they include new algorithms
 automatically. An axis is "loose" if its replicas may differ after a step.
 """
 

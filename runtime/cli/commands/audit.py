@@ -1,4 +1,9 @@
-"""`diamondc audit`: sums up what a site has agreed to, and what has left it."""
+"""`diamondc audit`: sums up what a site has agreed to, and what has left it.
+
+A *site* is one holder of data in a run between several. `diamondc join` logs each of
+its consents and each message that it sends. `runtime/federation/site/audit.py` reads
+that log, and this module prints the summary.
+"""
 
 import time
 from pathlib import Path
@@ -50,7 +55,8 @@ def audit(run: Path, output_format: str) -> None:
     lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
     if count := summary["damaged_lines"]:
         lines.append(as_warning(f"{format_count(count, 'line')} cannot be read"))
-    for line in lines:  # A log from elsewhere must not steer a terminal.
+    # The log may come from another machine, so escape codes are kept from the terminal.
+    for line in lines:
         click.echo("".join(filter(str.isprintable, line)))
 
 

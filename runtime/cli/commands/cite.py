@@ -1,6 +1,6 @@
 """`diamondc cite`: prints BibTeX for the algorithms that a `.diamond` file uses.
 
-`diamond.dsl.cite` selects the entries from the bundled `references.bib`. Only the
+`diamond.dsl.cite` selects the entries from `dsl/vocabulary/references.bib`. Only the
 entries are written to stdout, so the output can be appended to a bibliography.
 """
 

@@ -115,7 +115,8 @@ def _parse_target(
 @click.option(
     "--seeds",
     "num_seeds",
-    type=click.IntRange(min=1, max=1000),  # `TUNING_SEED` comes next.
+    # More seeds would include the one that --tune keeps for itself (`TUNING_SEED`).
+    type=click.IntRange(min=1, max=1000),
     default=3,
     show_default=True,
     metavar="N",

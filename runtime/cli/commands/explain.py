@@ -223,7 +223,7 @@ def _build_json_report(
 
 
 def _explain_code(code: str, output_format: str) -> None:
-    """Prints the section of `diagnostics/codes.md` that documents `code`."""
+    """Prints the section of `dsl/diagnostics/codes.md` that documents `code`."""
     from diamond.dsl.diagnostics.codes import read_sections
 
     section = read_sections().get(code)

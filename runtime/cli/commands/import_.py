@@ -1,4 +1,8 @@
-"""`diamondc import`: turns a model's folder into one that trains without PyTorch."""
+"""`diamondc import`: converts a pretrained model, so that it trains without PyTorch.
+
+`runtime/hub/imported/importing.py` does the conversion. This module's name ends in an
+underscore because `import` is a keyword of Python.
+"""
 
 import json
 from pathlib import Path

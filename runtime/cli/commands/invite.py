@@ -1,4 +1,8 @@
-"""`diamondc invite`: prints the word with which one site joins a served run."""
+"""`diamondc invite`: prints an invitation to a run of `diamondc serve`.
+
+An invitation is one long word, with which one *site*, or holder of data, finds the
+coordinator and proves that it may take part.
+"""
 
 import time
 from pathlib import Path
@@ -77,6 +81,7 @@ def invite(
 def _invite_once_served(
     run: Path, site: int, address: str | None, name: str | None, expires: int
 ) -> str:
+    """Returns an invitation, after waiting a while for `diamondc serve` to start."""
     from diamond.runtime.federation.network.authority import Authority, NotServedError
 
     for attempt in range(round(WAIT_SECONDS / POLL_SECONDS)):

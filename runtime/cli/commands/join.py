@@ -1,4 +1,10 @@
-"""`diamondc join`: one site of a served run."""
+"""`diamondc join`: takes part in a run between several holders of data.
+
+Each holder is a *site*, and connects to a coordinator that runs `diamondc serve`. The
+coordinator sends the *scheme*, the declaration of the run. This module checks the
+scheme against the site's *policy*, its limits on what may leave it, and asks the user
+for consent. `runtime/federation/site/join.py` does the rest.
+"""
 
 import contextlib
 import getpass
@@ -28,6 +34,7 @@ from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
 
 MAX_MAIL_BYTES = 2**20
+# The audit log records in these words how a consent was given.
 ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
 
 
@@ -38,7 +45,8 @@ ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
     )
 )
 @click.argument("invitation")
-@click.argument("rest", nargs=-1, metavar="")  # of an invitation that was wrapped
+# A mail program may break an invitation into several words, which `rest` collects.
+@click.argument("rest", nargs=-1, metavar="")
 @options.policy
 @site_data
 @options.out
@@ -107,6 +115,7 @@ def join(
     from diamond.runtime.federation.network.invitation import read_invitation
 
     require_extra()
+    # The argument names a file, such as a saved mail, or else is the invitation itself.
     with contextlib.suppress(OSError), Path(invitation).open("rb") as mail:
         invitation = mail.read(MAX_MAIL_BYTES).decode(errors="replace")
     invitation = " ".join([invitation, *rest])
@@ -125,6 +134,10 @@ def join(
         from diamond.runtime.federation.site.join import JoinOptions, join_study
 
     def ask_consent(text: str, earlier: Earlier) -> str | None:
+        """Shows what will be sent, and returns how the site has agreed to it.
+
+        The result is None if an earlier consent already covers it.
+        """
         if dry_run:
             click.echo(text)
             raise DeclinedError
@@ -146,7 +159,7 @@ def join(
         descriptions=descriptions,
     )
     progress = open_progress(sys.stderr)
-    # The others go on without this site, so it has nothing to save.
+    # The other sites go on without this one, so a stop signal need not save anything.
     stopping = raise_on_stop_signals("stopped; the same command joins again")
     try:
         with stopping, keep_compiled(join_options.run_dir):
@@ -178,6 +191,7 @@ def _ask(earlier_how: str | None) -> str:
 
 
 def _name_account() -> str:
+    """Returns `user@host`, which the audit log records as who has agreed."""
     user = str(os.getuid())
     with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
         user = getpass.getuser()

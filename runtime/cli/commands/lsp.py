@@ -1,4 +1,7 @@
-"""`diamondc lsp`: the language server that an editor starts. It imports no JAX."""
+"""`diamondc lsp`: starts the language server for an editor of `.diamond` files.
+
+The server is in `runtime/editor/`. It imports no JAX, so that it answers at once.
+"""
 
 import os
 
@@ -41,7 +44,8 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
             f"`{format_extra_command('lsp')}`"
         ) from error
     with os.fdopen(os.dup(1), "wb") as output:
-        # The editor would take what a plugin or its libraries print for a message.
+        # The protocol keeps the real stdout to itself. Whatever a plugin prints goes to
+        # stderr, since the editor would mistake it for a message.
         os.dup2(2, 1)
         import_plugins(plugin_files)
         serve(output)

@@ -1,4 +1,8 @@
-"""`diamondc report`: writes a run, a sweep or a comparison as a page or a table."""
+"""`diamondc report`: writes the results of training as a web page or a CSV file.
+
+This module chooses by the ending of the output file and by the kind of input, which is
+a run, a hyperparameter sweep or a comparison. `runtime/reports/` makes the pages.
+"""
 
 from collections.abc import Sequence
 from importlib.util import find_spec
@@ -79,7 +83,7 @@ def report(run: Path, to: Path, table: str | None) -> None:
 
 
 def _write_page(source: Path, to: Path) -> Sequence[str]:
-    """Writes the page of whatever `source` is, and returns its warnings."""
+    """Writes the page of a run, a sweep or a comparison, and returns its warnings."""
     if not (find_spec("jinja2") and find_spec("matplotlib")):
         raise SetupError(
             "a page requires jinja2 and matplotlib: install them with "

@@ -1,4 +1,4 @@
-"""`diamondc revoke`: shuts one site out of a served run."""
+"""`diamondc revoke`: shuts one holder of data out of a run of `diamondc serve`."""
 
 from pathlib import Path
 

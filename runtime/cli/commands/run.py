@@ -1,7 +1,7 @@
 """`diamondc run`: trains a `.diamond` file (a *scheme*) in the current process.
 
 The command loads the scheme, joins the other processes if there are any, and hands over
-to `runtime.training`. It is also the worker that `diamondc launch` starts. The order
+to `runtime.assembly`. It is also the worker that `diamondc launch` starts. The order
 matters: the scheme is checked before the slow JAX import, and the cluster is joined
 before JAX initializes its devices.
 """

@@ -1,4 +1,8 @@
-"""`diamondc serve`: the coordinator of sites that share only the internet."""
+"""`diamondc serve`: coordinates a run between sites that share only the internet.
+
+A *site* is one holder of data, and connects with `diamondc join`. This module has the
+options, and `runtime/federation/coordinator/serve.py` does the work.
+"""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""`diamondc sweep`: its options, and the printing of its result."""
+"""`diamondc sweep`: searches for good hyperparameters by training.
+
+This module has the options and prints the result. `runtime/sweeps/` runs the search.
+"""
 
 import contextlib
 import functools
@@ -34,7 +37,7 @@ def _parse_time(
     from diamond.runtime.planning.goals import Goal
 
     with contextlib.suppress(ValueError):
-        if (seconds := Goal().with_budget(text).seconds) < math.inf:  # Not money.
+        if (seconds := Goal().with_budget(text).seconds) < math.inf:  # Money fails..
             return seconds
     raise click.BadParameter(f"`{text}` is no time: write 90s, 30min, 2h or 1.5d")
 
