@@ -1,7 +1,8 @@
 """Lists, reads, writes and deletes the objects below one prefix of a bucket.
 
-Every write is one conditional request. Nothing is uploaded in parts, since obstore can
-put no condition on that, and the parts of a killed writer would stay and cost money.
+Every write is one conditional request. Nothing is uploaded in parts, since obstore, the
+library that makes the requests, can put no condition on that, and the parts of a killed
+writer would stay and cost money.
 """
 
 import contextlib
@@ -23,10 +24,11 @@ from diamond.runtime.storage.bucket_paths import PIECE_BYTES, is_plain_name
 from diamond.runtime.system.background import map_in_background
 
 NUM_THREADS = 8
-QUICK_SECONDS = 20  # The time limit of a request that carries little.
-SLOW_BYTES_PER_SECOND = 110_000  # What a link of 1 Mbit/s carries besides headers.
+QUICK_SECONDS = 20  # A request that carries little may take this long.
+SLOW_BYTES_PER_SECOND = 110_000  # A link of 1 Mbit/s carries this much besides headers.
+# After timeouts, a request's time limit grows by at most this factor.
 MAX_SLOWDOWN = 16
-LOOKUP_SECONDS = 5.0  # The least time between two searches for new credentials.
+LOOKUP_SECONDS = 5.0  # Two searches for new credentials are at least this far apart.
 MAX_DELETIONS = 1000  # S3 takes so many names in one request.
 Version = dict[str, str | None]  # S3 compares `e_tag`, and Google `version`.
 T = TypeVar("T")
@@ -41,7 +43,9 @@ class Entry(NamedTuple):
 
 
 class Bucket:
-    """A prefix, given as `parse_url` returns it. Methods raise `StoreError`.
+    """The objects below one prefix of a bucket. All methods may raise `StoreError`.
+
+    `location` is the prefix as `parse_url` returns it.
 
     Attributes:
         url: The prefix as the user writes it.
@@ -120,7 +124,11 @@ class Bucket:
                 file.write(self._request("read", get, size))
 
     def write(self, name: str, data: bytes, replaces: Version | None) -> Version:
-        """Writes an object if it is in the version `replaces`, or for None, absent."""
+        """Writes an object on a condition, and returns its new version.
+
+        The object must now have the version `replaces`, or be absent if that is None.
+        Otherwise, `ConflictError` is raised.
+        """
         mode = {k: v for k, v in replaces.items() if v} if replaces else "create"
 
         def put(client: Any) -> Version:

@@ -1,7 +1,8 @@
-"""Makes obstore's clients from the variables and files that each cloud's tools read.
+"""Connects to S3 or Google Cloud Storage, with the settings of that cloud's own tools.
 
-No error here repeats a library's text, which has the endpoint and may have the ID of a
-key.
+The clients are those of the library obstore. For S3, botocore finds the credentials,
+the region and the endpoint, as Amazon's tools would. No error here repeats a library's
+text, which has the endpoint and may have the ID of a key.
 """
 
 import contextlib
@@ -71,7 +72,8 @@ def read_clock(client: Any, timeout_seconds: int) -> float:
     """Returns the time in the `Date` of an answer from the store.
 
     obstore hides that header. This request is not signed, since a refusal has it too.
-    Without an answer this host's time has to do, which only `status` relies on.
+    Without an answer, the result is this host's time, which can mislead only `diamondc
+    status`.
     """
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
         context = ssl.create_default_context()
@@ -113,9 +115,8 @@ def _ask_host_for_role(session: Any) -> Any:
     connection = http.client.HTTPConnection(
         urllib.parse.urlsplit(url).netloc, timeout=1
     )
-    is_there = bool(
-        config[names[0]]
-    )  # Most hosts outside a cloud have no such service.
+    # Most hosts outside a cloud have no such service.
+    is_there = bool(config[names[0]])
     with contextlib.closing(connection), contextlib.suppress(OSError):
         connection.connect()
         is_there = True

@@ -1,6 +1,8 @@
 """Copies the files that a scheme names from a bucket to a cache of limited size.
 
-The command line gives the root. A scheme only has paths below it, and so no address.
+The *scheme*, which declares a run, names its data and weights by relative paths. The
+command line gives the bucket's URL as their *root*, so a scheme itself can name no
+address. When the cache is full, files that no running process needs are deleted.
 """
 
 import contextlib
@@ -28,8 +30,10 @@ from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.system.background import map_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
-_CONVERTED = ".diamond/"  # What readers derive from the files; see `data/paths.py`.
-# The roots that this process uses. Each has a shared `flock` until the process ends.
+# Readers keep what they derive from the files in this folder; see `data/paths.py`.
+_CONVERTED = ".diamond/"
+# These are the roots that this process uses. Each has a shared `flock` until the
+# process ends, which keeps other processes from deleting its files.
 _in_use: dict[Path, int] = {}
 
 
@@ -80,6 +84,7 @@ def download_config(location: Path, folder: str) -> Path:
 
 
 def _list_patterns(scheme: Scheme) -> list[PurePosixPath]:
+    """Returns globs for all files that a scheme names: data, model and weights."""
     names = [*get_path_arguments(scheme.data).values(), get_folder(scheme.model)]
     names.append(scheme.train.pretrained)
     patterns = [
@@ -130,7 +135,11 @@ def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:
 
 
 def _to_mtime(entry: Entry) -> int:
-    """Returns nanoseconds that differ between versions, as the readers' caches need."""
+    """Returns the time of modification to give an object's copy, in nanoseconds.
+
+    The readers' caches recognize a file by its size and time. So the fraction of a
+    second is derived from the object's version, and differs between versions.
+    """
     tag = str(entry.version["e_tag"]).strip('"')
     return int(entry.modified) * 10**9 + zlib.crc32(tag.encode()) % 10**9
 
@@ -181,6 +190,7 @@ def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
 
 
 def _is_idle(top: Path) -> bool:
+    """Returns whether no process holds the lock of a root in the cache."""
     descriptor = os.open(top, os.O_RDONLY)
     try:
         return files.try_flock(descriptor, wait=False)

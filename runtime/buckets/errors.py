@@ -1,4 +1,4 @@
-"""Tells an error of a store that will pass from one that will last, and explains it.
+"""Tells a temporary error of an object store from a lasting one, and explains it.
 
 A scheduler restarts a run that exits with 69, so only the errors that Amazon's list of
 error codes and Google's retry strategy call transient get that code: the statuses 408,
@@ -82,7 +82,8 @@ _REASONS = (
         StoreError,
         "no connection can be agreed on; check the endpoint's protocol and port",
     ),
-    # Google's last resort is this address. A host outside its cloud cannot connect.
+    # Google's client finally asks this address for credentials. A host outside Google's
+    # cloud cannot connect to it.
     (r"169\.254\.169\.254/computeMetadata.*Error\(\s*Connect", StoreError, _NO_TOKEN),
     (
         f"token (request|response).*({_BUSY}|HTTP error)|provider: UnavailableError",

@@ -1,4 +1,4 @@
-"""The home of a run in a bucket: a copy on the local disk that follows the bucket.
+"""Keeps a run in a bucket, through a copy on the local disk that follows the bucket.
 
 A run in a bucket is an ordinary run directory on the disk of each process that uses it.
 That copy starts with the logs and manifests, gets a checkpoint's shards when they are
@@ -93,7 +93,8 @@ class BucketCopy(Disk):
                 files.write_atomic(self._folder, RUN_LOCK, json.dumps(owner).encode())
 
     def _mirror(self) -> None:
-        unsent.set_aside(self._folder)  # In case that failed when a run here ended.
+        # A run that ended here may have failed to set its unsent checkpoints aside.
+        unsent.set_aside(self._folder)
         for _ in range(NUM_TRIES - 1):
             # A live run may change an object after it was listed.
             with contextlib.suppress(ConflictError, MissingError):
@@ -102,6 +103,7 @@ class BucketCopy(Disk):
         self._fetch_index()
 
     def _fetch_index(self) -> None:
+        """Downloads the changed logs and manifests, and deletes stale files."""
         bucket, folder, fetched = self._bucket, self._folder, self._fetched
         index = _list_index(bucket)
         # The pieces of a log are joined on the disk, so they are fetched together.
@@ -160,7 +162,9 @@ class BucketCopy(Disk):
     @contextlib.contextmanager
     def hold(self, peers: Peers, note: NoteFn) -> Iterator[None]:
         """Takes the lease, and uploads the copy during the block and at its end."""
-        if self._publisher:  # for a student, inside its teacher's run
+        # A distilled student trains inside its teacher's run, which already has the
+        # lease.
+        if self._publisher:
             yield
             return
         with contextlib.ExitStack() as stack:
@@ -175,7 +179,9 @@ class BucketCopy(Disk):
             def start_from_bucket() -> Uploader:
                 with fail_together(peers), wrap_os_errors(unwritable):
                     self._mirror()
-                    lease.confirm()  # Fails if this host's endpoint is another store.
+                    # This fails if this host's endpoint is another store than that of
+                    # rank 0.
+                    lease.confirm()
                     return Uploader(folder, self._fetched, self._bucket, lease, note)
 
             folder, unwritable = self._folder, f"{find_copies()} cannot be written"
@@ -194,7 +200,8 @@ class BucketCopy(Disk):
                 yield
                 peers.all_gather("done")  # Rank 0 has now written its last record.
             except Exception as error:
-                # Without a lost process, no round can end.
+                # The uploads need all processes, so they cannot be finished if one is
+                # lost.
                 if not isinstance(error, PeerLostError) and not as_peer_failure(error):
                     self._close(publisher)
                 raise

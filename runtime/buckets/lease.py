@@ -1,8 +1,10 @@
-"""The right to write a run in a bucket: `run.lock`, changed only by conditional writes.
+"""Gives one run at a time the right to write to a bucket, which has no locks.
 
-The owner rewrites it every few seconds. Another process takes it over once it has
-watched it stay the same for `LEASE_SECONDS`, which compares no two clocks. That may hit
-an owner that is only frozen, so see `Lease.write` for why that one can do no harm.
+That right is a *lease*: the object `run.lock`, which is changed only by writes that the
+store refuses unless the object still has the expected version. The owner rewrites it
+every few seconds. Another process takes it over once it has watched it stay the same
+for `LEASE_SECONDS`, so no two clocks are compared. The old owner may only have been
+frozen, and wake up later. `Lease.write` explains why it can then do no harm.
 """
 
 import contextlib
@@ -100,8 +102,8 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         bucket.write(RUN_LOCK, b"", lease.confirm())
 
     for _ in range(NUM_TRIES):
-        # A conflict does not say who has won. It may be with this very write, after a
-        # lost answer, or with a request that has failed too.
+        # A conflict does not say who has won, so the lease is read again. The conflict
+        # may even be with this very write, if its answer was lost and it was repeated.
         version = _wait_until_free(bucket)
         _try_write(functools.partial(write, version))
         winner, later, _ = _read_lease(bucket)
@@ -113,6 +115,7 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         raise make_in_use_error(bucket.url, winner)
     renewal = run_in_background(renew)
     try:
+        # Some stores ignore conditions. Two writes that must fail reveal such a store.
         made_up: Version = {"e_tag": f'"{0:032}"', "version": "1"}
         for wrong_version in (None, made_up):
             if _try_write(functools.partial(write, wrong_version)):
@@ -122,7 +125,8 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         yield writer
     finally:
         finished.set()
-        with contextlib.suppress(TimeoutError):  # Unreleased, it expires.
+        # A lease that cannot be released expires by itself.
+        with contextlib.suppress(TimeoutError):
             renewal.exception(timeout=RENEW_SECONDS)
 
 

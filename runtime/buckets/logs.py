@@ -1,8 +1,10 @@
 """Sends a bucket only the new part of a log, in the pieces of `storage/log_pieces.py`.
 
-Writing one piece again cuts off the old pieces after it, because their names no longer
-fit. So a single request merges small pieces, or rewinds the log of a resumed run, and a
-kill at any moment leaves either the old log or the new one.
+An object in a bucket cannot grow, so a log is stored as a chain of pieces, each named
+after the bytes before it. Writing one piece again cuts off the old pieces after it,
+because their names no longer fit. So a single request merges small pieces, or rewinds
+the log of a resumed run, and a kill at any moment leaves either the old log or the new
+one.
 """
 
 import os

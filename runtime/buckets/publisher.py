@@ -42,11 +42,13 @@ from diamond.runtime.system.background import run_in_background
 from diamond.runtime.system.notes import as_warning
 
 ROUND_SECONDS = 1.0
-LOG_SECONDS = 10.0  # How often the logs are sent between two checkpoints.
-# How long a run that has ended waits for a store that is away.
+LOG_SECONDS = 10.0  # Between two checkpoints, the logs are sent this often.
+# A run that has ended waits this long for a store that cannot be reached.
 PATIENCE_SECONDS = 600.0
-LOST_FILE = ".lease-lost"  # Tells all who save to this copy to stop, and why.
-# Diamond deletes no other files, so their absence from the copy is an accident.
+# This file tells all processes that save to this copy to stop, and why.
+LOST_FILE = ".lease-lost"
+# Only these files are deleted from the bucket when the copy lacks them. Diamond deletes
+# no others, so their absence would be an accident.
 _REPLACEABLE = re.compile(r"(student-\d+/)?imported/.*")
 _CHECKSUMS = re.compile(r"(student-\d+/)?blocks/.*")
 SMALL_BYTES = 2**16  # Checksums up to this size go with every checkpoint.
@@ -58,9 +60,9 @@ class Publisher:
 
     Args:
         folder: This process's copy of the run.
-        uploader: Writes to the bucket.
+        uploader: The object that writes to the bucket.
         peers: A channel of its own to the other processes' publishers.
-        note: Is told when the store goes away and comes back.
+        note: A function that is told when the store fails, and when it works again.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class Publisher:
         return 0.0 if since is None else time.monotonic() - since
 
     def _run(self) -> None:
+        """Repeats rounds of uploads, until the publisher is closed or cancelled."""
         while not self._uploader.is_cancelled:
             self._num_begun += 1
             waited = self._count_failing_seconds()
@@ -150,7 +153,7 @@ class Publisher:
             self._wake.clear()
 
     def _publish(self, is_closing: bool) -> bool:
-        """Does one round. Returns whether the bucket has rank 0's checkpoints."""
+        """Does one round, and returns whether the bucket has all of rank 0's steps."""
         pins = self._folder / PINS_FOLDER
         with contextlib.ExitStack() as stack:
             stack.callback(shutil.rmtree, pins, ignore_errors=True)

@@ -1,8 +1,9 @@
-"""Deletes local copies that are no longer used, but never a checkpoint's only copy.
+"""Deletes unused local copies of runs, but never the only copy of a checkpoint.
 
-A run that is killed, or gives up on its store, may have checkpoints that the bucket
-lacks. A record in each copy says which ones the bucket has, so that any command can
-tell without a request. A copy that has others moves to
+A run in a bucket trains in a copy on the local disk. If it is killed, or gives up on
+its store, that copy may have checkpoints that the bucket lacks. A record in each copy
+says which ones the bucket has, so that any command can tell without a request. A copy
+that has others moves to
 
     ~/.cache/diamondc/unsent/OWNER/s3/BUCKET/PREFIX
 
@@ -41,8 +42,9 @@ from diamond.runtime.system.notes import as_warning
 # A copy has this folder and its record beside the run's files. A name with a leading
 # dot is never sent.
 PINS_FOLDER = ".pins"
-# Hosts that share a home cannot see each other's processes. So a process touches its
-# folder of copies, and another host takes an untouched one for abandoned.
+# Hosts that share a home directory cannot see each other's processes. So a process
+# touches its folder of copies regularly, and another host takes an untouched folder for
+# abandoned.
 TOUCH_SECONDS, ABANDONED_SECONDS = 60.0, 3600.0
 
 
@@ -52,7 +54,7 @@ class Record(NamedTuple):
     Attributes:
         store: A digest of the endpoint, since two stores may have the same URL.
         writer: The holder of the lease, which is the same for all ranks of one start.
-        rank: The process whose copy it is.
+        rank: The rank of the process that holds the copy.
         num_processes: The number of copies that together have all shards.
         sent: The digests of the manifests in the bucket, by checkpoint.
     """
@@ -157,9 +159,9 @@ def send_unsent(
 
     Args:
         folder: This process's copy, which is equal to the bucket.
-        uploader: Writes to the bucket, whose lease this run has.
+        uploader: The object that writes to the bucket, whose lease this run has.
         peers: The processes of this run. Their number may differ from the earlier one.
-        note: Is told of each copy that is used or left.
+        note: A function that is told of each copy that is used or left.
         is_new: Whether the prefix was empty, as after the user has deleted the run.
 
     Returns:

@@ -26,7 +26,8 @@ from diamond.runtime.system.notes import as_warning
 CHECKPOINT = r"(?:student-\d+/)?checkpoints/(?:step-\d+|frozen-\w+)"
 _LOCAL_ONLY = re.compile(rf"{CHECKPOINT}/.*|.*(lock|{files.PARTIAL_SUFFIX})|\..*")
 _OF_ANY_RANK = re.compile(r"(student-\d+/)?(blocks|profile)/.*")
-Stamp = tuple[int, int, int]  # A file's size, time of modification and inode.
+# A stamp is a file's size, its time of modification and its inode.
+Stamp = tuple[int, int, int]
 
 
 class Uploader:
@@ -35,9 +36,9 @@ class Uploader:
     Args:
         folder: This process's copy, which must now be equal to the bucket.
         index: The objects from which that copy was made.
-        bucket: Where the run belongs.
+        bucket: The bucket to which the run belongs.
         lease: The right to write there.
-        note: Is told of an old checkpoint that cannot be deleted.
+        note: A function that is told of an old checkpoint that cannot be deleted.
 
     Attributes:
         is_cancelled: Once set, nothing more is written.
@@ -78,7 +79,8 @@ class Uploader:
             self._digests[name] = digest
 
         self.lease.confirm()
-        if RUN_INFO_FILE in names:  # Without it, a reader takes the prefix for no run.
+        # This file goes first, since a reader recognizes a run by it.
+        if RUN_INFO_FILE in names:
             send(RUN_INFO_FILE)
         map_in_background(send, [x for x in names if x != RUN_INFO_FILE], NUM_THREADS)
 
@@ -119,7 +121,8 @@ class Uploader:
                     continue
                 if self.bucket.find(f"{name}/{MANIFEST_FILE}"):
                     manifests.append(f"{name}/{MANIFEST_FILE}")
-                # A successor may write a later step, so such shards stay for now.
+                # A run that has taken over may be writing a later step, so its shards
+                # are left alone.
                 if name < newest and name not in self._undeletable:
                     try:
                         shards += self.bucket.list_all(f"{name}/state")

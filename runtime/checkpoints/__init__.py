@@ -1,4 +1,22 @@
-"""Atomic, checksummed checkpoints on top of Orbax."""
+"""Saves and restores training states, atomically and with checksums, on top of Orbax.
+
+Start reading at `store.py`, which saves a state in these stages:
+
+1. `leaves.py` flattens the state into named arrays, with the names of `saved_names.py`.
+2. `frozen.py` sets the frozen parameters aside, since a run stores them only once.
+3. `orbax_writer.py` writes the arrays, in chunks whose shape `chunks.py` chooses.
+4. `manifest.py` records every file's checksum, and thereby commits the checkpoint.
+
+To resume, `identity.py` compares the saved settings with the present ones, apart from
+those that only place work on devices (`layout.py`). `reader.py` then verifies the
+files, compares the arrays (`mismatches.py`), and loads them. `resize.py` converts them
+for another number of replicas, and `reshard.py` for another sharding. `muon_moments.py`
+and `gained_parameters.py` convert the states of older formats.
+
+`data_checksums.py` lets a resumed run notice that its data has changed. `homes.py`
+hides whether the run lies on a disk or in a bucket, and `io_errors.py` words the
+errors.
+"""
 
 from diamond.runtime.checkpoints.leaves import abstract_state as abstract_state
 from diamond.runtime.checkpoints.manifest import (

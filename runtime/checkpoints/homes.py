@@ -1,9 +1,10 @@
-"""Where a run lives: on a disk that its processes share, or somewhere else.
+"""Defines a run's *home*: a disk that its processes share, or a bucket behind a copy.
 
 All code reads and writes a run as an ordinary directory. It asks the directory's home
 to fetch files before it reads them, and to keep what it writes. For a `Disk` there is
-next to nothing to do. A directory that is only a copy of a bucket has a subclass as its
-home, which `assembly/homes.py` names to `set_home_of_copies` when it first sees a URL.
+next to nothing to do. A directory that is only a local copy of a bucket, as in S3, has
+the subclass of `buckets/homes.py` as its home. `assembly/homes.py` passes that class to
+`set_home_of_copies` when it first sees a URL, so this folder needs no code for buckets.
 """
 
 import contextlib
@@ -56,10 +57,13 @@ class Disk:
         return contextlib.nullcontext()
 
     def check_held(self) -> None:
-        """Raises `RunError` if the run may write no more."""
+        """Raises `RunError` if another run has taken over the right to write here."""
 
     def check_for_ledger(self) -> None:
-        """Raises `SetupError` unless a write is durable as soon as it returns."""
+        """Raises `SetupError` unless a write is durable as soon as it returns.
+
+        The records of a privacy budget and of a daily quota of traffic depend on that.
+        """
         if not self.is_shared:
             raise SetupError(
                 "`privacy` and a daily quota record each use before it happens, but a "
@@ -84,7 +88,10 @@ def set_home_of_copies(cls: type[Disk]) -> None:
 
 
 def find_home(path: Path) -> Disk:
-    """Returns the home of the run directory `path`. A student has its teacher's."""
+    """Returns the home of the run directory `path`.
+
+    The run of a distilled student lies inside its teacher's, and shares that home.
+    """
     if not is_copy(path):
         return Disk(path)
     # To treat a copy as a disk would lose the run when the copy is deleted.

@@ -1,4 +1,8 @@
-"""Turns the errors of file systems and of Orbax into failures with a message."""
+"""Turns the errors of file systems and of Orbax into failures with a message.
+
+A `Failure` is an error that a command prints without a traceback. Orbax reports a full
+disk and a lost process alike as exceptions of its own, so this module tells them apart.
+"""
 
 import contextlib
 import logging

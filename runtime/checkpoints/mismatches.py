@@ -1,4 +1,8 @@
-"""Compares the arrays that a checkpoint lists with those that a state needs."""
+"""Compares the arrays that a checkpoint lists with those that a state needs.
+
+`saved` is always the manifest's list of names, dtypes and shapes. `abstract` is the
+state to restore, in which shapes may stand for the arrays. No array is read here.
+"""
 
 from typing import Any
 

@@ -1,8 +1,9 @@
 """Migrates a state of `muon` in which parameters were assigned by their rank.
 
-In format 1, every tensor of rank 2 has a momentum of Muon's and every other one Adam's
-two moments. A parameter that has changed sides keeps its momentum. If it now gets Adam,
-the second moment is estimated from that.
+The optimizer `muon` updates hidden matrices with Muon, and all other parameters with
+Adam. In a checkpoint of format 1, every tensor of rank 2 has Muon's momentum, and every
+other one has Adam's two moments. A parameter that now gets the other optimizer keeps
+its momentum. If that is Adam, the second moment is estimated from the momentum.
 """
 
 import re

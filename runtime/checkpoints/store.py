@@ -207,7 +207,8 @@ class CheckpointStore(CheckpointReader):
                 meta = meta | {frozen.META_KEY: reference._asdict()}
             content = Manifest(step, meta, leaves.record_leaves(state), ())
             finish_write = self._start_write(path, arrays, content, cancelled=cancelled)
-        # By the end, it may be a step that is not yet saved.
+        # The best step is read now. When the write ends, it may be one that is not yet
+        # saved.
         best_step = self.best_step
 
         def finish() -> None:
@@ -284,7 +285,8 @@ class CheckpointStore(CheckpointReader):
     def _rotate(self, step: int, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""
         for old_step in self.all_steps()[:-MAX_TO_KEEP]:
-            # A slow member of an island run knows nothing of the steps after its own.
+            # Under actors, a slow process must not delete steps that are later than its
+            # own.
             if old_step != best_step and old_step < step:
                 _discard_step(self.path(old_step))
         with contextlib.suppress(SetupError):  # A step that is unreadable may need any.

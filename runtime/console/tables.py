@@ -1,4 +1,8 @@
-"""Fits tables and sentences into a terminal's width, however long their names are."""
+"""Fits tables and sentences into a terminal's width, however long their names are.
+
+A sentence is broken between words. A table that is too wide is split into several, each
+of which has some of the columns.
+"""
 
 import re
 import textwrap

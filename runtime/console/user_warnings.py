@@ -1,4 +1,7 @@
-"""Issues warnings at the line of the user's program that led to them."""
+"""Issues warnings at the line of the user's program that led to them.
+
+The depth of Diamond's own calls varies, so no fixed `stacklevel` would find that line.
+"""
 
 import inspect
 import warnings

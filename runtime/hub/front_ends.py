@@ -118,7 +118,8 @@ def _list_packages(function: Any) -> set[str]:
     values = list(inspect.getclosurevars(function).nonlocals.values())
     names, steps = [], list(dis.get_instructions(function))
     for step in steps:
-        if inspect.iscode(step.argval):  # such as a comprehension
+        # A comprehension or inner function has code of its own.
+        if inspect.iscode(step.argval):
             steps += dis.get_instructions(step.argval)
         elif step.opname == "LOAD_GLOBAL":
             values.append(function.__globals__.get(step.argval))

@@ -1,7 +1,10 @@
-"""Holds a site's data to its policies at each stage of opening it.
+"""Checks a site's data against its policies, at each stage of opening it.
 
-Every check comes before anything about the data can leave the site. `limits.py` has the
-checks of any data, and `table_limits.py` those of tables.
+A *site* is one holder of data, and a *policy* limits what a run may use of that data.
+The data is checked when it is read, and again after it has been divided among the
+sites, if they share one source. Every check comes before anything about the data can
+leave the site. `limits.py` has the checks of any data, and `table_limits.py` those of
+tables.
 """
 
 from typing import Any
@@ -33,7 +36,10 @@ def read_within_limits(
 
 
 def check_share(limits: DataLimits, share: Dataset, whole: Any) -> None:
-    """Checks the examples that a site was dealt of `whole`, a result of `read`."""
+    """Raises `DataError` if a policy refuses one site's share of the examples.
+
+    `whole` is the result of `read_within_limits`, from which the share was taken.
+    """
     # A table's rows are distinct if they differ in any column, also in an unused one.
     is_table = isinstance(limits.scheme.data, Table)
     limits.check_examples(share, whole.make_row_reader() if is_table else None)

@@ -1,7 +1,13 @@
-"""Holds what a model's sums would show of a site's rows against the site's policy.
+"""Refuses a statistical model whose sums would single out a few rows of a site.
 
-The sum of a product of two columns is a cell of their cross table, and the other cells
-follow from the totals. So a small cell is refused: suppressing it would hide nothing.
+To fit a regression, each *site*, or holder of data, sends sums of products of its
+columns. If two columns hold only 0 and 1, the sum of their product counts the rows that
+have both. That count is one *cell* of the columns' cross table, and the other cells
+follow from the totals. The site's policy demands that a cell is empty or has at least
+`rows` rows. Suppressing a small cell would hide nothing, so the model is refused.
+
+`check_cells` lists the cross tables that a model's sums amount to, and counts their
+cells at the site.
 """
 
 import functools
@@ -30,25 +36,44 @@ from diamond.runtime.sums.regressions.design import Design, Variable
 from diamond.runtime.sums.rows import list_blocks, make_rows
 from diamond.runtime.tables.wildcards import select_columns
 
-ROWS_PER_UNKNOWN = 3  # DataSHIELD's rule. With fewer, a model nearly repeats its rows.
+# With fewer rows for each coefficient, a model nearly repeats its rows. DataSHIELD, a
+# system for analyses across hospitals, has the same rule.
+ROWS_PER_UNKNOWN = 3
+# An error names at most this many of the small cells.
 MAX_NAMED_CELLS = 4
+# This many distinct values of a numeric column are enough to tell whether it has few.
 MAX_VALUES = 100
 CHUNK_ROWS = 4096
 
 
 class _Side(NamedTuple):
-    """The columns on one side of a cross table."""
+    """The columns along one side of a cross table.
+
+    Attributes:
+        variables: The single columns.
+        interactions: The groups of columns that the model multiplies with each other.
+        has_outcome: Whether the column that the model predicts is on this side too.
+        power: The highest power of a numeric column that is summed, which is 1 or 2.
+    """
 
     variables: Sequence[Variable]
     interactions: Sequence[Sequence[Variable]] = ()
     has_outcome: bool = True
-    power: int = 1  # 2 if the squares of the numbers are summed too
+    power: int = 1
 
 
 def check_cells(
     model: object, columns: Columns, data: Dataset, site: int, min_rows: int
 ) -> None:
-    """Raises `DataError` unless a site may send the sums of a built-in model."""
+    """Raises `DataError` unless a site may send the sums of a built-in model.
+
+    Args:
+        model: The scheme's description of the model.
+        columns: The names of the features, of their categories and of the target.
+        data: The site's own rows.
+        site: The site's number, which errors name.
+        min_rows: The policy's `rows`, which is the fewest rows behind any sum.
+    """
     if min_rows == 1:
         return
     table = _SiteTable(columns, data)
@@ -80,6 +105,8 @@ def check_cells(
 
 
 def _count_unknowns(model: Regression, columns: Columns) -> int:
+    """Returns the number of coefficients that a regression estimates."""
+    # Each categorical column has a reference level, which gets no coefficient.
     count = len(columns.features) - len(columns.categories)
     return (count + getattr(model, "intercept", 0)) * max(len(columns.classes) - 1, 1)
 
@@ -101,11 +128,11 @@ def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Sid
 
 
 class _SiteTable:
-    """Counts the training rows of one site."""
+    """Counts one site's training rows in the cells of cross tables."""
 
     def __init__(self, columns: Columns, data: Dataset) -> None:
         self._columns, self._data = columns, data
-        # The first values of each number, which tell those that have few.
+        # For each numeric column, this holds up to `MAX_VALUES` of its distinct values.
         self._values: dict[str, Array] = {}
 
     def iter_rows(self) -> Iterator[StudyRows]:
@@ -115,12 +142,12 @@ class _SiteTable:
                 yield make_rows(batch, self._data.num_classes)
 
     def count_clusters(self) -> int:
-        """Returns the number of groups."""
+        """Returns the number of groups of rows, by which standard errors cluster."""
         own = [rows.roles[CLUSTER] for rows in self.iter_rows()]
         return len(np.unique(np.concatenate(own)))
 
     def list_small_cells(self, left: _Side, right: _Side, min_rows: int) -> list[str]:
-        """Describes the cells that have some rows, but too few."""
+        """Describes the cells that have some rows, but fewer than `min_rows`."""
         self._find_values([*left.variables, *right.variables])
         counts: Any = 0
         for rows in self.iter_rows():
@@ -130,12 +157,14 @@ class _SiteTable:
             counts += (above * (rows.weights > 0)) @ beside.T
         first, second = map(list, sets)
         is_small = (counts > 0) & (counts < min_rows)
-        # Of a set that is small itself, the cells need no mention.
+        # The first row and column of `counts` are the margins. If a margin is small,
+        # the error names it and leaves out its cells.
         is_small[1:, 1:] &= ~is_small[1:, :1] & ~is_small[:1, 1:]
         cells = (sorted({*first[i], *second[j]}) for i, j in np.argwhere(is_small))
         return list(dict.fromkeys(map(" with ".join, sorted(cells, key=len))))
 
     def _find_values(self, variables: Sequence[Variable]) -> None:
+        """Records the distinct values of the target and of the numeric `variables`."""
         for rows in self.iter_rows():
             numbers = {self._columns.target: rows.y}
             for each in variables:
@@ -147,7 +176,11 @@ class _SiteTable:
                     self._values[name] = values[:MAX_VALUES]
 
     def _mark_side(self, side: _Side, rows: StudyRows) -> dict[tuple[str, ...], Array]:
-        """Returns the mask of each set, by its conditions. The first has none."""
+        """Returns a mask of the rows for each heading along one side of the table.
+
+        A heading is a tuple of conditions, such as "`sex=f`". The first heading is
+        empty, and so selects all rows.
+        """
         crosses = [[], *([each] for each in side.variables), *side.interactions]
         factors = [
             [self._mark(x, rows, side.power) for x in cross] for cross in crosses
@@ -163,7 +196,7 @@ class _SiteTable:
     def _mark(
         self, variable: Variable, rows: StudyRows, power: int
     ) -> dict[str, Array]:
-        """Returns the sets of rows over which a product with a column is a sum."""
+        """Returns a named mask for each set of rows that a column's sums set apart."""
         features = zip(variable.features, variable.compute(rows.x), strict=True)
         if variable.levels:
             return {f"`{name}`": x > 0 for name, x in features}
@@ -174,6 +207,7 @@ class _SiteTable:
         }
 
     def _mark_outcome(self, rows: StudyRows) -> dict[str, Array]:
+        """Returns a named mask for each outcome, such as a class or the event."""
         target, classes = self._columns.target, self._columns.classes
         if EVENT in rows.roles:
             has_event = rows.roles[EVENT] > 0
@@ -183,7 +217,9 @@ class _SiteTable:
         return self._mark_number(target, rows.y)
 
     def _mark_number(self, name: str, x: Array, num_sums: int = 1) -> dict[str, Array]:
-        # With the count, the sums of k powers tell how often each of k + 1 values is.
+        """Returns a named mask for each set of rows that a number's sums set apart."""
+        # If a column has only k + 1 values, the number of rows and the sums of the
+        # first k powers reveal how often each value occurs.
         if 2 <= len(values := self._values[name]) <= num_sums + 1:
             return {f"`{name}={value:.15g}`": x == value for value in values}
         return {f"`{name}` other than 0": x != 0}

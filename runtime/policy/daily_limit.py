@@ -32,11 +32,12 @@ class DailyLimit:
     """Reserves quota for upcoming steps, and tells the training loop when to stop.
 
     Attributes:
-        ledger: Path of the ledger. Created on first use.
+        ledger: The path of the ledger, which is created on first use.
         max_bytes: Bytes that may leave the site within any 24 hours.
         bytes_at: Maps a zero-based step to the bytes that the site sends in it.
         total_steps: Length of the run.
-        final_bytes: What the last evaluation sends, which a finished run repeats.
+        final_bytes: The bytes that the last evaluation sends. A finished run repeats
+            that evaluation whenever it is started again.
 
     Example:
         >>> import tempfile
@@ -56,7 +57,7 @@ class DailyLimit:
     _next_check_step: int = 0  # No new reservation is needed before this step.
 
     def reserve_bytes(self, step: int) -> str | None:
-        """Reserves quota for continuing. Call at startup and after every step.
+        """Reserves the next steps' bytes. Call it at the start and after each step.
 
         Args:
             step: Number of steps taken so far.
@@ -115,12 +116,15 @@ def collect_policies(
 def enforce_policies(
     scheme: Scheme, plan: Plan, policies: Mapping[Path, Policy], *, evaluates: bool
 ) -> list[DailyLimit]:
-    """Checks a site's total quotas before training on a mesh, which counts its plan.
+    """Checks a run's planned traffic against the policies, before it trains.
+
+    This serves a run in which all sites execute one compiled program, whose traffic is
+    known from the plan. A site that joins a coordinator uses `charge_bytes` instead.
 
     Args:
         scheme: The training configuration, with epochs converted to steps.
         plan: The compiler's schedule of messages for `scheme`.
-        policies: Result of `collect_policies`.
+        policies: The result of `collect_policies`.
         evaluates: Whether there are held-out examples.
 
     Returns:
@@ -153,7 +157,12 @@ def enforce_policies(
 def check_run(
     scheme: Scheme, policies: Iterable[Policy], total: float, in_evaluations: float = 0
 ) -> None:
-    """Holds what only a plan tells against policies: epochs, and a site's bytes."""
+    """Raises an error if a run's length or traffic violates one of the policies.
+
+    The static checks of the scheme are repeated, since a duration that was given in
+    epochs has only now been converted to steps. `total` is the number of bytes that the
+    site would send, and `in_evaluations` is the part of it that evaluations send.
+    """
     for policy in policies:
         # Labels would point into the policy, which may be in another file.
         findings = check_policy(replace(scheme, policy=policy))
@@ -169,12 +178,20 @@ def check_total_bytes(
 
 
 def allows_extra_evaluations(scheme: Scheme) -> bool:
-    """Whether trials may add evaluations, which send metrics and perhaps the model."""
+    """Returns whether a sweep or a comparison may evaluate more often than planned.
+
+    An evaluation sends metrics and perhaps the model, which a policy has not counted.
+    """
     return scheme.policy is None
 
 
 def check_varied(scheme: Scheme, paths: Iterable[str]) -> None:
-    """Refuses to vary a policy, or the rows whose statistics could be subtracted."""
+    """Refuses a sweep over the settings at `paths` if it would weaken a policy.
+
+    The trials must have the same policy and the same rows. If their rows differed, the
+    difference of two trials' statistics would reveal the rows that only one has. Trials
+    with `privacy` also need a total for their epsilons.
+    """
     if scheme.train.privacy and not (scheme.policy and scheme.policy.epsilon):
         raise InvalidSchemeError(
             "every trial spends its own `epsilon`, and they add up: state their total "
@@ -189,7 +206,10 @@ def check_varied(scheme: Scheme, paths: Iterable[str]) -> None:
 
 
 def find_quota_share(scheme: Scheme, plan: Plan) -> tuple[float, float]:
-    """Returns the bytes that a trial takes of a policy's total, and that total."""
+    """Returns the bytes that one run would send, and the policy's limit on them.
+
+    The trials of a sweep share that limit. Without one, the result is 0 and infinity.
+    """
     if scheme.policy is None or scheme.policy.bytes is None:
         return 0, float("inf")
     check_total_bytes(scheme, plan, scheme.policy, evaluates=True)
@@ -197,7 +217,7 @@ def find_quota_share(scheme: Scheme, plan: Plan) -> tuple[float, float]:
 
 
 def _count_run_bytes(scheme: Scheme, plan: Plan, evaluates: bool) -> tuple[float, int]:
-    """Returns what a site of a mesh sends in all, and how much of it to evaluate."""
+    """Returns the bytes that a site sends in all, and the evaluations' part of them."""
     axis = find_inter_site_axis(scheme)
     if axis is None:
         return 0, 0
@@ -225,7 +245,17 @@ def _check_total(
 def charge_bytes(
     policies: Mapping[Path, Policy], num_sent: int, num_recorded: int, total: int
 ) -> str | None:
-    """Raises the record of a site that counts its connection, or returns why not."""
+    """Books more bytes for a site that counts what its connection really sends.
+
+    Args:
+        policies: The result of `collect_policies`.
+        num_sent: The bytes that the run has sent so far, which a refusal quotes.
+        num_recorded: The run's bytes that the ledgers already have.
+        total: The run's bytes that the ledgers should have afterwards.
+
+    Returns:
+        None if the bytes may be sent, and otherwise the reason why not.
+    """
     for policy in policies.values():
         if policy.bytes is not None and total > policy.bytes:
             return (

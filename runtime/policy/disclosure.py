@@ -1,4 +1,10 @@
-"""Describes what leaves a site."""
+"""Lists in words what a run sends away from a site, so that its owner can consent.
+
+A *site* is one holder of data. It sends statistics and names when the data is opened
+(`describe_statistics`), updates during training (`describe_exchanges`), and losses and
+held-out metrics (`describe_metrics`). `diamondc explain` and `diamondc join` show these
+lines. They only describe: the limits are enforced by the other modules of this folder.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -122,6 +128,7 @@ def describe_exchanges(session: Session) -> list[str]:
 
 
 def _describe_profile(config: Table, layout: ColumnLayout) -> list[str]:
+    """Returns lines for the statistics by which sites compare their columns."""
     parts = []
     if names := list_measured(layout, config.exposure):
         parts.append(f"the rounded mean and spread of {_list_names(names, 'column')}")
@@ -135,6 +142,7 @@ def _mark_masked(scheme: Scheme) -> str:
 
 
 def _describe_cohort(config: Table, *, has_events: bool) -> list[str]:
+    """Returns lines for what a site tells of the rows that its filter selects."""
     events = "and of any events, " if has_events else ""
     lines = [
         f"the numbers of rows read, filtered out and incomplete, {events}"
@@ -180,13 +188,17 @@ def describe_metrics(scheme: Scheme, data: Dataset, plan: Plan) -> list[str]:
 
 
 def count_loss_steps(scheme: Scheme, plan: Plan, policies: Iterable[Policy]) -> int:
-    """Returns the fewest steps whose mean loss may leave a site's process."""
+    """Returns the fewest steps whose mean loss may leave a site's process.
+
+    The mean must cover at least as many distinct examples as the policies' `rows`.
+    """
     axis = find_inter_site_axis(scheme)
     min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
-    # The loss of a pass is that of all rows of all sites.
+    # If a step reads all rows of all sites, its loss singles out none of them.
     if axis is None or find_regime(scheme.model).step_reads_all_rows:
         return 1
-    # The end of one epoch may have the same rows as the start of the next.
+    # The end of one epoch may have the same rows as the start of the next, so only `2 *
+    # min_rows - 1` examples are sure to include `min_rows` different ones.
     return math.ceil((2 * min_rows - 1) * axis.size / plan.batch)
 
 

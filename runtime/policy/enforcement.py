@@ -1,4 +1,10 @@
-"""Applies the local sites' policies to a session while it is opened."""
+"""Applies the policies of this process's sites to a run that is about to start.
+
+A *site* is one holder of data, and a *policy* limits what a run may use and send of
+that data. `check_enforceable` refuses a run that could bypass those limits.
+`limit_passes` checks the sums of a statistical model, and `limit_run` the planned
+traffic. The data itself is checked by `admission.py`.
+"""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -25,7 +31,14 @@ from diamond.runtime.training.session import Session
 def check_enforceable(
     scheme: Scheme, data: Dataset | None, peers: Peers, policies: Sequence[Policy]
 ) -> None:
-    """Refuses a run in which masks or a policy would miss data or traffic."""
+    """Refuses a run in which a policy, or secure aggregation, would not take effect.
+
+    `data` is a dataset that the caller has opened already, or None.
+
+    Raises:
+        SetupError: If some traffic would leave without masks, or without being counted.
+        InvalidSchemeError: If a policy limits data that Diamond does not read itself.
+    """
     if is_masked(scheme) and peers.num_processes > 1:
         raise SetupError(
             "the processes of a mesh have no keys, and would send their sums without "
@@ -54,7 +67,9 @@ def check_enforceable(
 def limit_run(
     session: Session, ledger_dir: Path, own: Mapping[Path, Policy]
 ) -> tuple[dict[Path, Policy], list[DailyLimit], int]:
-    """Holds a run in a single program to a site's `own` policies and the scheme's.
+    """Checks a run's planned traffic against a site's `own` policies and the scheme's.
+
+    The ledger of the scheme's policy is kept in `ledger_dir`.
 
     Returns:
         All policies by the path of their ledger, their daily quotas, and the fewest
@@ -75,13 +90,20 @@ def limit_run(
 
 
 def limit_passes(session: Session, root: Path, policies: Sequence[Policy]) -> None:
-    """Holds a model that learns by sums to the policies, or raises `DataError`."""
+    """Applies the policies to a model that is fitted from sums, such as a regression.
+
+    Any other model is left alone.
+
+    Raises:
+        DataError: If the sums would single out a few rows of a local site.
+    """
     if not isinstance(session.method, BySums):
         return
     scheme, passes = session.scheme, session.method.passes
     if (limits := make_limits(scheme, root, policies)) is None:
         return
-    # A policy has counted all rows, and a sample may have only one of a rare value.
+    # The policy's checks have counted all rows. A pass must therefore not sample them,
+    # since a sample may have only one row with a rare value.
     passes.min_rows, passes.may_sample = limits.min_rows, False
     absent, columns = passes.data.absent_sites, passes.columns
     for site, data in passes.data.datasets.items():

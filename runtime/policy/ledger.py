@@ -1,6 +1,6 @@
-"""The record of the bytes that a site has sent in the last 24 hours.
+"""Records the bytes that a site, or holder of data, has sent in the last 24 hours.
 
-All runs under a policy share one file beside it:
+The site's policy may limit those bytes, so all runs under it share one file beside it:
 
     site.diamond         the policy
     site.diamond.sent    [[unix_time, bytes], ...] for the last 24 hours

@@ -1,9 +1,12 @@
 """Enforces a policy's `files`, `columns` and `rows` on the data of a site.
 
-The scheme comes from someone else, so every check concerns what would really be read:
-the files that its patterns match, and the rows that are left after its split. A refusal
-is a `DataError`, whose text stays at the site. `table/limits.py` adds the checks of
-tables.
+A *site* is one holder of data. Its policy lists the files and columns that a run may
+read, and sets the fewest distinct rows behind any statistic or name that is sent.
+
+The *scheme*, which declares the run, comes from someone else. So every check concerns
+what would really be read: the files that the scheme's patterns match, and the rows that
+are left after its split. A refusal is a `DataError`, whose text stays at the site.
+`table_limits.py` adds the checks of tables.
 """
 
 import fnmatch
@@ -48,9 +51,10 @@ from diamond.runtime.failures import DataError
 from diamond.runtime.hub.imported.folder import check_pinned, list_model_files
 from diamond.runtime.tables.wildcards import select_columns
 
-# Batches of a streamed table whose weights stand for those of all its training rows.
+# A streamed table is too large to weigh all its rows, so this many batches stand in.
 NUM_SAMPLED_BATCHES = 100
-# The sets of rows that every site has, with a way out if one is too small.
+# Three sets of rows must be large enough at every site. Each is named by the words that
+# begin its error, and `ADVICE` has the way out.
 TRAINING, HELD_OUT, UPDATE = "the site trains on", "the site holds out", "an update has"
 ADVICE = {
     TRAINING: "add rows, or lower `held_out`",
@@ -72,7 +76,8 @@ class DataLimits:
     scheme: Scheme
     root: Path
     policies: tuple[Policy, ...]
-    # The files that the local sites train on, by their device and inode.
+    # This maps the device and inode of each file that a local site trains on to its
+    # path.
     _trained_on: dict[tuple[int, int], Path] = field(default_factory=dict)
 
     @property
@@ -82,22 +87,27 @@ class DataLimits:
 
     @property
     def min_train_rows(self) -> int:
-        """The fewest rows to train on. Batches may repeat rows, and so need none."""
+        """The fewest training rows that a site needs to meet the policy's `examples`.
+
+        This applies only if each step reads all rows once. Batches may repeat rows, so
+        for them the result is 0.
+        """
         is_pass = find_regime(self.scheme.model).step_reads_all_rows
         return max(policy.examples for policy in self.policies) if is_pass else 0
 
     @property
     def min_departures(self) -> int:
-        """The fewest rows that may differ from all others in a column.
+        """The fewest rows that may differ from all the others in a column.
 
-        Learning by sums sends the sum of each column's products with all others. Where
-        only one row departs, a difference of two such sums is that row.
+        A model that is fitted from sums sends the sum of each column's products with
+        all other columns. If only one row departs from a column's usual value, a
+        difference of two such sums reveals that row.
         """
         return 1 if find_regime(self.scheme.model).has_gradients else self.min_rows
 
     def is_withheld(self, count: int) -> bool:
         """Returns whether a count must stay at the site."""
-        # Under `rows = 2`, a gap could otherwise only stand for 1.
+        # Under `rows = 2`, a withheld count could only be 1, so 2 is withheld as well.
         return self.min_rows > 1 and 0 < count < max(self.min_rows, 3)
 
     def refuse_rows(self, subject: str, advice: str) -> DataError:
@@ -109,15 +119,16 @@ class DataLimits:
         )
 
     def check_files(self, paths: Iterable[Path]) -> None:
-        """Refuses those of `paths` and the pretrained files that are not listed."""
+        """Raises `DataError` if the policy's `files` omit a path or a model's file."""
         lists = [policy.files for policy in self.policies if policy.files is not None]
         if not lists:
             return
         real_root = self.root.resolve()
         for path in (*paths, *self._list_pretrained_files(), *self._list_model_files()):
             names = [path.relative_to(self.root)]
-            # Only weights and tokenizers may be links that lead outside, as into the
-            # cache of Hugging Face. Their readers see to that.
+            # A link's target must be listed too. Only weights and tokenizers may be
+            # links that lead outside the root, as into the cache of Hugging Face, and
+            # the code that opens the other files refuses such links.
             if (real_path := path.resolve()).is_relative_to(real_root):
                 names.append(real_path.relative_to(real_root))
             for patterns, name in ((each, name) for each in lists for name in names):
@@ -130,7 +141,11 @@ class DataLimits:
                     )
 
     def check_read_once(self, paths: Iterable[Path]) -> None:
-        """Refuses a file to train on that a link, or another local site, has too."""
+        """Refuses a file of training rows that is read twice, under a privacy budget.
+
+        A link, or a second local site, could lead to the same file. Each of its rows
+        would then have twice the influence that the noise is calibrated for.
+        """
         if all(policy.epsilon is None for policy in self.policies):
             return
         for path in paths:
@@ -148,9 +163,12 @@ class DataLimits:
     def check_columns(
         self, path: Path, used: Iterable[str], names: list[str], own: Mapping[str, str]
     ) -> None:
-        """Refuses those of a file's column `names` that are `used`, but not listed.
+        """Raises `DataError` if a column that is `used` is not among a policy's.
 
-        A site's policy lists its `own` names, so that no description can widen it.
+        `names` are all columns of the file at `path`. A site may have renamed its
+        columns for the scheme, and `own` maps those names back to the file's. The
+        site's policy is compared with the file's names, so that renaming cannot make a
+        column allowed.
         """
         for policy in self.policies:
             if policy.columns is None:
@@ -195,7 +213,14 @@ class DataLimits:
     def add_examples(
         self, tally: RowTally, train: Integers, held_out: Integers, num_train: int
     ) -> None:
-        """Adds some of a site's `num_train` training rows, and some held-out ones."""
+        """Adds the rows `train` and `held_out` to the sets that `tally` counts.
+
+        A large table calls this once for each block of rows. `num_train` is the number
+        of all the site's training rows.
+
+        Raises:
+            DataError: If `num_train` is below `min_train_rows`.
+        """
         tally.add(TRAINING, train)
         if num_train < (required := self.min_train_rows):
             raise DataError(
@@ -205,12 +230,13 @@ class DataLimits:
         if len(held_out):
             tally.add(HELD_OUT, held_out)
         if len(train) and (num_examples := self._count_update_examples()):
-            # A table may have enough distinct rows, and yet mostly copies of one.
+            # A table may have enough distinct rows, and yet consist mostly of copies of
+            # one. So a random sample of the size of one update is counted too.
             share = math.ceil(num_examples * len(train) / num_train)
             tally.add(UPDATE, train[make_fast_permutation(0, 0, len(train))[:share]])
 
     def check_examples(self, data: Dataset, read_row: ReadRow | None = None) -> None:
-        """Refuses a site in memory that trains on, or holds out, too few rows."""
+        """Refuses data in memory with too few distinct training or held-out rows."""
         assert isinstance(data, ArrayDataset)
         data = data.unpack(NUM_SAMPLED_BATCHES * self.min_rows)
         read_row = read_row or _make_row_reader(data)
@@ -252,7 +278,7 @@ class DataLimits:
             raise self.refuse_rows(f"class {name} is trained on", advice)
 
     def check_weights(self, data: Dataset) -> None:
-        """Refuses weights of rows or classes that leave the loss to a few rows."""
+        """Refuses weights of rows or classes that let a few rows dominate the loss."""
         loss = self.scheme.train.loss
         shapes, is_own = data.example_shapes(), isinstance(loss, PluginLoss)
         if isinstance(self.scheme.data, Text | PluginData) and (
@@ -275,7 +301,8 @@ class DataLimits:
             if not len(rows["y"]):
                 continue
             weights = _weigh_rows(rows, loss)
-            # Kish's effective sample size, which is the count if weights are equal.
+            # This is Kish's effective sample size. For equal weights, it is their
+            # number.
             size = weights.sum() ** 2 / max((weights**2).sum(), np.finfo(float).tiny)
             if round(size) < self.min_rows:
                 subject = f"given the weights in the loss, {name} the equivalent of"
@@ -364,6 +391,8 @@ def _matches_file(name: Path, pattern: str) -> bool:
 
 
 def _make_row_reader(data: ArrayDataset) -> ReadRow:
+    """Returns a function from a row's index to a digest, which equal rows share."""
+
     def read_row(row: int) -> bytes:
         parts = (array[np.array([row])].tobytes() for array in data.arrays.values())
         return hashlib.sha256(b"".join(parts)).digest()

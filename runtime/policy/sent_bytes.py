@@ -1,6 +1,8 @@
 """Computes the bytes that a site sends for evaluations, besides those of its steps.
 
-Wherever the sites' models differ, an evaluation first takes their uncompressed mean.
+Each *site*, or holder of data, trains its own replica of the model, and the replicas
+drift apart between two exchanges. An evaluation at such a step first averages them
+without compression. Those bytes count against the site's quota.
 """
 
 import math

@@ -1,4 +1,11 @@
-"""Enforces a policy on a table, before its statistics and names leave the site."""
+"""Enforces a policy on a table, before its statistics and names leave the site.
+
+To encode a table alike, the *sites*, or holders of data, tell each other their columns'
+names, means and categorical values. A site's policy demands that each of those rests on
+at least `rows` distinct rows, so that none describes one person. This module *scans*
+the table, which computes those statistics, and then reads it again to count the rows
+behind each. `limits.py` has the checks that apply to any data.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -59,7 +66,10 @@ def scan_within_limits(
 
 
 def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
-    """Refuses to send column names that may be the values of a row."""
+    """Refuses to send column names that may really be the values of a row.
+
+    A scheme could declare any line of a file to be its header, and so read that line.
+    """
     config = table.config
     named = {config.target, *config.inputs, *config.categories}
     named.update(table.blocks[0].file.described)
@@ -74,17 +84,22 @@ def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
 
 
 def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a table with too few distinct rows in a split, mean, name or sum."""
+    """Refuses a table with too few distinct rows behind anything that it would send.
+
+    The rows are counted for the training and held-out sets, for the mean of each column
+    with missing values, and for each value of a categorical column or of the target.
+    """
     config, layout, stats = table.config, table.layout, table.stats
     named = list(layout.categories)
-    # Probabilities do not leave.
+    # If the targets are probabilities, their values are not sent as names of classes.
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
     full = np.inf if table.cohort.is_weighted else stats.num_train
     sparse = [i for i, count in enumerate(stats.counts) if 0 < count < full]
     read_row, minimum = table.make_row_reader(), limits.min_departures
     tally = RowTally(limits.min_rows, read_row)
-    # The rows that have another number than nearly all others, or lack a category.
+    # This tally counts the rows whose number differs from that of nearly all others,
+    # and those that lack a value of a categorical column.
     departures = RowTally(minimum, read_row)
     usual = _find_usual_values(table, minimum) if minimum > 1 else None
     first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
@@ -108,12 +123,15 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
                     and minimum == 1
                     and is_folded(config, name)
                 ):
-                    continue  # Every site lists it, and no sum singles it out.
+                    # Every site lists the value into which `fold` merges rare ones,
+                    # whether it occurs or not, and no sum singles out its rows.
+                    continue
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
             if name in layout.categories and is_used[missing].any():
                 departures.add(name, rows[missing[is_used[missing]]])
 
+    # A set is named by a key of `ADVICE`, a feature's index, or a column and its value.
     small, where = tally.list_small(), f"`{config.files}`"
     for cell in sorted(small, key=lambda cell: cell not in ADVICE):
         if cell in ADVICE:
@@ -139,11 +157,12 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
 
 
 def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a filter that differs from a simpler one in too few rows of a site.
+    """Refuses a `where` that differs from a simpler one in only a few rows of a site.
 
-    The difference of the two runs' sums would be the sums of those rows. Under
-    `privacy` the noise covers that, and a refusal would itself tell of an outlier. Only
-    `among` is checked then, since others learn which of its values occur.
+    Someone could run the scheme with both filters, and the difference of the two runs'
+    sums would be the sums of those rows. Under `privacy` the noise covers that, and a
+    refusal would itself reveal an outlier. Only conditions with `among` are checked
+    then, since the other sites learn which of their values occur.
     """
     is_private = table.options.is_private
     cohort, partition, start = table.cohort, table.config.partition, 0
@@ -168,7 +187,10 @@ def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
 def _iter_differences(
     table: ScannedTable, block: RowBlock, is_private: bool
 ) -> Iterator[tuple[str, Any]]:
-    """Yields the rows on which the filter, a condition or one of its values decides."""
+    """Yields each set of rows that a small change of the filter would add or remove.
+
+    A set is given as the words that begin its error, and a mask over the block's rows.
+    """
     failures, has_gap, _ = table.cohort.judge(block)
     num_failures = failures.sum(axis=0)
     for name in table.layout.categories if table.config.missing == "mean" else ():
@@ -184,7 +206,8 @@ def _iter_differences(
         decides = (num_failures == failures[index]) & ~has_gap
         yield f"{name} alone leaves out", decides & failures[index]
         is_listed = failures[index] == condition.exclude
-        listed = block.keep(is_listed)  # which spares a search of all rows for each
+        # Keeping only these rows saves a search of the whole block for each value.
+        listed = block.keep(is_listed)
         for value in condition.values if isinstance(condition, Among) else ():
             has_value = is_listed.copy()
             has_value[is_listed] = mark_values(listed, condition.column, [value])
@@ -194,7 +217,11 @@ def _iter_differences(
 
 
 def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a mean that is that of a few heavy rows, by Kish's effective size."""
+    """Refuses a weighted mean that is dominated by a few rows.
+
+    The measure is Kish's effective sample size, which is 1 over the sum of the squares
+    of the rows' shares of the weight.
+    """
     totals, squares = np.array(table.stats.counts), np.zeros(table.layout.numeric_width)
     for block, _, is_train, _ in _iter_blocks(table):
         weights = read_weights(block, str(table.config.weight)) * is_train
@@ -207,6 +234,7 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
 
 
 def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
+    """Applies `find_usual_values` to the first training rows of a table."""
     head = np.empty((0, table.layout.numeric_width))
     for block, _, is_train, counts in _iter_blocks(table):
         head = np.vstack([head, read_features(block, table.layout)[is_train & counts]])
@@ -216,7 +244,10 @@ def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
 
 
 def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any, Any]]:
-    """Yields each block, its row indices, and masks of training and weighted rows."""
+    """Yields each block of rows, the rows' indices in the table, and two masks.
+
+    The first mask marks the training rows, and the second those with a positive weight.
+    """
     config, start = table.config, 0
     for index, block in enumerate(table.blocks):
         is_train = ~make_held_out_mask(index, block, config, table.split)
@@ -228,7 +259,10 @@ def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any,
 def _group_rows(
     block: RowBlock, name: str, folding: Table | None = None
 ) -> tuple[Integers, Iterator[Any]]:
-    """Returns the rows that lack a column, and each of its values with its rows."""
+    """Returns the rows that lack a column, and each of its values with its rows.
+
+    If `folding` is given, the values that its `fold` names are first merged into one.
+    """
     with block.wrap_errors(name):
         column = read_strings(block.read_column(name))
     column = fold_column(folding, name, column) if folding else column

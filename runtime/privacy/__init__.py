@@ -1,14 +1,17 @@
-"""Differential privacy around the step: secret samples, their noise, and the budget.
+"""Trains with differential privacy: secret samples, their noise, and the budget.
 
 A private run (DP-SGD) draws a secret random sample of its rows for every step, clips
 each example's gradient, and adds Gaussian noise to their sum. The clipping and the
 noise are compiled into the step, in `compiler/step/privacy/private.py`. This package
 decides what the step is given, and makes sure that no more steps are taken than the
-noise was calibrated for. Start reading at `budget.open_batches`, which joins the parts:
+noise was calibrated for. A run passes through it in this order:
 
-    accounting   how much noise keeps `epsilon` and `delta` over a number of steps
-    sampling     the secret samples, padded to a fixed shape, with the keys of the noise
-    budget       the count of a run's samples, over all its restarts and rollbacks
-    ledger       the files that keep this count, and a site's total over all its runs
-    promise      the words in which every command tells the user what is protected
+1. `fingerprints.py` merges the data's digests, so that none identifies a file or row.
+2. `method.py` gives the step the shapes of a padded sample, and hides its loss.
+3. `budget.py` books the run's epsilon and delta in the files of `ledger.py`, together
+   with the words of `promise.py`, which tell the user what is protected.
+4. `accounting.py` finds how much noise keeps that promise over all steps.
+5. For each step, `budget.py` counts one more sample, and `sampling.py` draws it.
+
+Start reading at `open_batches` in `budget.py`, which joins the last three stages.
 """

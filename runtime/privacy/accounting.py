@@ -1,7 +1,12 @@
-"""Relates noise to epsilon, with the PLD accountant of `dp-accounting`.
+"""Finds how much noise a run needs to be differentially private at a given epsilon.
 
-Neighbouring data sets differ in one row, which is blank in one of them. The number of
-rows is therefore public, and may set the rate of sampling.
+The library `dp-accounting` computes epsilon from the noise, by composing the privacy
+loss distributions (PLD) of all steps. This module searches for the noise, *sigma*,
+which is the standard deviation as a multiple of the clipping norm.
+
+The guarantee compares two data sets that differ in one row, which is blank in one of
+them. Both have the same number of rows, so that number is public and may set the rate
+of sampling.
 """
 
 import functools
@@ -17,7 +22,8 @@ from diamond.runtime.system.extras import format_extra_command
 # answers, it ends at about 15 times less or 700 times more noise than its first guess.
 _STRIDE, _TOLERANCE = 0.4, 2e-3
 _MAX_STRIDES_DOWN, _MAX_STRIDES_UP = 6, 16
-# The promise may fail for at most this share of the rows that a run samples at all.
+# The guarantee may fail with probability delta. The search lowers delta to at most this
+# share of the number of times that a run is expected to sample one row.
 MAX_EXPOSED_SHARE = 0.1
 
 
@@ -67,7 +73,7 @@ def compute_epsilon(
 
 @functools.lru_cache(maxsize=256)
 def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float:
-    """Returns about the least noise, as a multiple of the clip, that keeps a promise.
+    """Returns nearly the smallest sigma that guarantees `epsilon` and `delta`.
 
     Raises:
         SetupError: If the accountant confirms the promise for no amount of noise.
@@ -86,9 +92,11 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
     excesses: dict[float, float] = {}
 
     def find_excess(log_sigma: float) -> float:
+        """Returns log(found epsilon / wanted epsilon), which is 0 at the solution."""
         if log_sigma not in excesses:
             found = compute_epsilon(mechanism, math.exp(log_sigma), strict, near)
-            # This is nearly a line, unless the accountant answers 0 or infinity.
+            # The logarithm is nearly linear in `log_sigma`, which helps the search. The
+            # bounds keep it finite if the accountant answers 0 or infinity.
             excesses[log_sigma] = math.log(min(max(found / epsilon, 1e-9), 1e9))
         return excesses[log_sigma]
 

@@ -1,9 +1,12 @@
-"""Holds a private run to its budget, over all its restarts and rollbacks.
+"""Keeps a differentially private run within its budget, over restarts and rollbacks.
 
 The noise is calibrated for a fixed number of *draws*, each of which is one secret
 sample. A step that is repeated needs a new draw, so a run has some spare ones. Every
 draw is counted on disk before it is made, and a crash can therefore only count too
-many. The count falls again only by draws that have influenced nothing.
+many. The count falls again only by draws that have influenced nothing. The files that
+keep the count are the *ledgers* of `ledger.py`: one in the run's directory, and one
+beside each policy that applies. Each *part* of a batch, which `sampling.py` defines,
+has a count of its own.
 """
 
 import contextlib
@@ -39,7 +42,8 @@ from diamond.runtime.system.notes import as_warning
 SPARE_SHARE, MIN_SPARE = 0.05, 5
 # One write to the ledgers reserves this share of all draws, which a kill may waste.
 STEPS_PER_WRITE = 1 / 1000
-_MAX_SAMPLE = "padded rows of a part"  # the ledgers' name for `Sampling.max_sample`
+# The ledgers store `Sampling.max_sample` under this name.
+_MAX_SAMPLE = "padded rows of a part"
 _ANEW = "train in a new directory, whose epsilon adds to this run's"
 
 
@@ -64,7 +68,11 @@ def locate_budget(traffic_ledger: Path) -> Path:
 def check_budgets(
     scheme: Scheme, run_dir: Path, policies: Mapping[Path, Policy], note: LogFn = no_log
 ) -> None:
-    """Raises `SetupError` unless the policies have room for a run. Books nothing."""
+    """Raises `SetupError` unless the policies' budgets have room for this run.
+
+    Nothing is booked yet. `policies` are keyed by the path of their ledger of sent
+    bytes, and `note` is told how much other runs have spent.
+    """
     if (privacy := scheme.train.privacy) is None:
         if keeps_evaluations(policies.values()):
             raise SetupError("the policy has an `epsilon`: add `privacy` to `train`")
@@ -91,8 +99,8 @@ class Budget:
     """Counts a run's draws in several ledgers, any of which can refuse one.
 
     Args:
-        name: Identifies the run, also in a copy of its directory.
-        booking: What the run may spend.
+        name: The run's random name, which a copy of its directory shares.
+        booking: The epsilon, delta and steps that the run may spend.
         ledgers: The files that keep the count, each with its policy if it has one.
     """
 
@@ -109,7 +117,8 @@ class Budget:
             DataError: If the run's steps are used up.
             SetupError: If a policy has no room for the run, or a ledger is unusable.
         """
-        with self._lock:  # A site also reads while it waits for a mean.
+        # Two threads may draw, since a site reads ahead while it waits for the others.
+        with self._lock:
             if lacking := [part for part in parts if not self._reserved[part]]:
                 count = _count_reserved(self._booking)
                 for path, policy in self._ledgers.items():
@@ -120,9 +129,10 @@ class Budget:
     def refund(self, parts: range, count: int) -> None:
         """Takes `count` unused draws of each part, and the reserve, off the count.
 
-        This is sound, since a reserved draw was never made, and an unused one ends with
-        its batch. The samples and the noise of all other draws are independent of it.
-        A draw that a step has begun with, or whose reading failed, is never refunded.
+        This is sound, since a reserved draw was never made, and an unused one is
+        discarded with its batch. The samples and the noise of all other draws are
+        independent of it. A draw that a step has begun with, or whose reading failed,
+        is never refunded.
         """
         with self._lock:
             unused = self._reserved + Counter(dict.fromkeys(parts, count))
@@ -164,8 +174,9 @@ def _count_reserved(booking: Booking) -> int:
 
 
 def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
-    """Returns a sampling that thins its samples as the booked run has done so far."""
-    # Some stored runs have booked their padding too, which depends on `accumulate`.
+    """Returns the sampling with the limit on a sample's size that was booked."""
+    # In some stored runs, the booked limit includes the padding, whose size depends on
+    # `accumulate`.
     max_sample = booked.sampling.get(_MAX_SAMPLE, sampling.max_sample)
     if max_sample > sampling.room:
         raise SetupError(
@@ -182,7 +193,7 @@ def _check_unchanged(booked: Booking, wanted: Booking) -> None:
         {"epsilon": x.epsilon, "delta": x.delta, "steps": x.steps, **x.sampling}
         for x in (booked, wanted)
     )
-    # Each process knows the rows of its own sites.
+    # A process knows only the rows of its own sites, so only common names are compared.
     for name in filter(before.__contains__, after):
         if before[name] != after[name]:
             raise SetupError(
@@ -198,7 +209,7 @@ def _list_sites(data: Dataset) -> list[int]:
 def _list_numbers(
     sampling: Sampling, data: Dataset, num_processes: int
 ) -> dict[str, Any]:
-    """Returns the numbers that the noise rests on, and that must therefore not change.
+    """Returns the numbers on which the noise depends, and which must not change.
 
     The rows of other sites are not among them, as those may come or change their data.
     """
@@ -208,7 +219,8 @@ def _list_numbers(
     }
     for site in _list_sites(data):
         numbers[f"rows of site {site}"] = sampling.site_rows[site]
-    if num_processes == 1:  # Under another number, a site's draws would count anew.
+    # If a site resumed under another number, the count of its draws would start anew.
+    if num_processes == 1:
         numbers["first site"] = _list_sites(data)[0]
     return numbers
 
@@ -227,12 +239,12 @@ def open_batches(
     """Returns what a run trains on: secret samples within a budget, or else `data`.
 
     Args:
-        scheme: What is trained, with its length in steps.
-        data: Its examples.
-        sampling: The result of `plan_sampling`.
-        run: Its directory, which exists.
-        policies: Result of `collect_policies`.
-        note: Receives what the user should know.
+        scheme: The declaration of the run, with its length in steps.
+        data: The run's examples.
+        sampling: The result of `plan_sampling`, which is None without `privacy`.
+        run: The run's directory, which must exist.
+        policies: The result of `collect_policies`.
+        note: A function that receives messages for the user.
         num_processes: The number of processes that share the mesh.
         is_served: Whether this is one site, which trains in a coordinator's rounds.
 
@@ -296,7 +308,7 @@ def open_batches(
 
 
 def describe_noise(sampling: Sampling, data: Dataset, steps: int) -> str:
-    """Returns the noise of the local sites, which takes seconds to calibrate."""
+    """Describes the noise of the local sites. Its calibration may take seconds."""
     sigmas = sorted(sampling.find_sigma(site, steps) for site in _list_sites(data))
     span = " to ".join(dict.fromkeys(f"{x:.3g}" for x in (sigmas[0], sigmas[-1])))
     count = sampling.num_devices // sampling.group_size
@@ -330,7 +342,7 @@ def _describe_budget(
 def _advise_on_crashes(
     scheme: Scheme, booking: Booking, saved_step: int, is_served: bool
 ) -> str | None:
-    """Returns advice if the run cannot reach its end, or not after one more crash."""
+    """Returns advice if too few steps are spare to finish, or to survive a crash."""
     steps = scheme.train.steps
     last_step = saved_step + booking.steps - booking.num_drawn
     if (spare := last_step - steps) < 0:
@@ -338,8 +350,9 @@ def _advise_on_crashes(
             f"repeated steps have used so much of the budget that the run "
             f"stops at step {last_step:,}: to end there in order, set `steps` to it"
         )
-    # The worst crash comes just before a checkpoint is whole. One program has then read
-    # some batches ahead. Sites save only between rounds, and have begun the next one.
+    # The worst crash comes just before a checkpoint is complete. A run without a
+    # coordinator has then read some batches ahead. Sites with a coordinator save only
+    # between rounds, and have already begun the next round.
     period, ahead = 1, DEFAULT_DEPTH
     if is_served:
         outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]

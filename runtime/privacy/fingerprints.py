@@ -1,9 +1,9 @@
 """Gives private data a fingerprint that singles out neither a file nor a row.
 
 A run recognizes its data by a digest of each file, under the file's name, and by a
-checksum of each block that it has read. Under `privacy`, these would break the promise.
-A file may be one person's and bear their record number, a block may be one row, and the
-blocks that have been read are the secret sample.
+checksum of each block that it has read. Under `privacy`, these would reveal more than
+differential privacy allows. A file may be one person's and bear their record number, a
+block may be one row, and the blocks that have been read are the secret sample.
 
 So all of them are merged into one digest for the data, or for each site with files of
 its own, before anything is stored or sent to another process. That digest covers every
@@ -35,7 +35,7 @@ def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
     Args:
         data: Examples that can be read by number, or sites that have such examples.
         root: The directory of the data, whose cache remembers large files' digests.
-        log: Is told when a large file has to be read to its end.
+        log: A function that is told when a large file has to be read to its end.
 
     Raises:
         DataError: If a file cannot be read.

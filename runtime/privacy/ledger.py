@@ -1,11 +1,12 @@
-"""The files that record which runs have spent privacy, and how many of their steps.
+"""Reads and writes the files that record how much privacy the runs have spent.
 
     RUN/privacy.json        the promise of that run, and its booking
     site.diamond.budget     beside a policy: the bookings of all runs under it
 
-A run books its whole epsilon and delta, and runs add up. A step is counted before its
-sample is drawn, so a killed process can only overcount. No checkpoint has the counts,
-so no rollback undoes them. Nothing here imports JAX.
+A run books its whole epsilon and delta at its start, and the bookings of several runs
+add up. A step is counted before its sample is drawn, so a killed process can only
+overcount. No checkpoint has the counts, so no rollback undoes them. Nothing here
+imports JAX.
 """
 
 import contextlib
@@ -27,14 +28,15 @@ MAX_LEDGER_BYTES = 2**24
 
 @dataclass
 class Booking:
-    """What one run may spend.
+    """The privacy that one run may spend, and the steps that it has used so far.
 
     Attributes:
         epsilon: The bound on the run's privacy loss.
         delta: The probability with which that bound may fail.
         steps: The number of steps that the run's noise is calibrated for.
         sampling: The other numbers that the calibration rests on, by name.
-        drawn: The steps that are used up, by part of the batch.
+        drawn: The number of steps that are used up, for each part of the batch that is
+            sampled separately.
     """
 
     epsilon: float
@@ -81,7 +83,8 @@ class Ledger:
             return None
         for name in ("epsilon", "delta"):
             total = self.count_spent(name, run) + getattr(booking, name)
-            if total > getattr(policy, name) * (1 + 1e-9):  # 0.1 + 0.2 fits into 0.3
+            # The margin allows for rounding, so that 0.1 + 0.2 fits into 0.3.
+            if total > getattr(policy, name) * (1 + 1e-9):
                 return name
         return None
 

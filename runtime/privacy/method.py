@@ -1,4 +1,9 @@
-"""Private gradients as a `Method`: steps on padded secret samples, without a loss."""
+"""Adapts the training loop to differentially private gradients (DP-SGD).
+
+A `Method` tells the loop how a step learns from its examples. A private step differs
+from a plain one in two ways. Its batch is a sample of secret size, padded to a fixed
+shape. Its loss has no noise, and so must not be shown or logged.
+"""
 
 from collections.abc import Mapping
 
@@ -22,7 +27,7 @@ def find_sampling(session: Session) -> Sampling | None:
 
 
 class PrivateEngine(Wrapper):
-    """Takes steps on padded samples. Their loss has no noise, so it is not told."""
+    """Wraps an engine so that it reports no loss, and only a sample's expected size."""
 
     has_loss = False
 
@@ -35,7 +40,7 @@ class PrivateGradients(Method):
     """Gradient descent on clipped and noisy gradients of a Poisson sample (DP-SGD)."""
 
     def find_step_shapes(self, session: Session) -> Mapping[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes of a batch with room for a sample that is large."""
+        """Returns the shapes of a batch that is padded to the largest sample."""
         return self._sample(session).pad_shapes(session.data)
 
     def count_examples(self, session: Session) -> int:
@@ -43,11 +48,11 @@ class PrivateGradients(Method):
         return self._sample(session).batch
 
     def wrap(self, session: Session, engine: Backend, note: LogFn) -> PrivateEngine:
-        """Returns an engine that tells neither a loss nor the size of a sample."""
+        """Returns an engine that reveals neither the loss nor the size of a sample."""
         return PrivateEngine(engine, self.count_examples(session))
 
     def describe_promise(self, session: Session) -> str:
-        """Returns the promise, with the noise that keeps it."""
+        """Describes the privacy guarantee, and the noise that it needs."""
         sampling, steps = self._sample(session), session.scheme.train.steps
         noise = describe_noise(sampling, session.data, count_allowed_steps(steps))
         first, *rest = format_promise(make_promise(session.scheme))

@@ -1,8 +1,9 @@
-"""Says what a private run promises, in the same words for every command.
+"""Says what a differentially private run promises, in the same words for every command.
 
-Whatever a private run stores or sends must be covered by the noise, or be named in the
-promise's list of exceptions. `tests/runtime/privacy/test_neighbours.py` holds runs on
-every kind of data to that list.
+The *promise* consists of epsilon and delta, the unit that they protect, such as one
+row, and a list of exceptions. Whatever a private run stores or sends must be covered by
+the noise, or be named in that list. `tests/runtime/privacy/test_neighbours.py` checks
+this for every kind of data.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -49,8 +50,8 @@ def make_promise(
     """Returns the promise as JSON data, which is empty without `privacy`.
 
     Args:
-        scheme: What is trained.
-        policies: Those of the local sites, besides the scheme's own.
+        scheme: The declaration of the run.
+        policies: The policies of the local sites, besides the scheme's own.
         earlier: The promise of the run that is resumed. An exception that its steps
             have made use of still applies, even if the scheme no longer has it.
     """
@@ -106,7 +107,7 @@ def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:
 
 
 def _list_outside(promise: Mapping[str, Any]) -> list[Any]:
-    """Returns a stored promise's exceptions, with those that 0.3.0 failed to name."""
+    """Returns a stored promise's exceptions, with those that release 0.3.0 omitted."""
     outside = promise.get("outside")
     lines = outside if isinstance(outside, list) else []
     is_old = any(str(line).startswith(_OLD_MARK) for line in lines)
@@ -129,10 +130,10 @@ def format_promise(promise: Mapping[str, Any]) -> list[str]:
 
 
 def write_promise(run_dir: Path, scheme: Scheme) -> None:
-    """Records what a run promises that draws no secret samples, as a coordinator's.
+    """Records the promise of a run that draws no samples itself, as a coordinator.
 
     Raises:
-        SetupError: If the directory has a run that has drawn some.
+        SetupError: If the directory belongs to a run that has taken private steps.
     """
     if scheme.train.privacy or (run_dir / PRIVACY_FILE).exists():
         with edit_ledger(run_dir / PRIVACY_FILE) as ledger:

@@ -1,12 +1,15 @@
-"""Draws the batches of a private run, from the system's randomness.
+"""Draws the secret batches of a differentially private run, with the system's entropy.
 
-The noise must be complete before the first lossy codec, loose axis or site boundary.
-All that follows then costs no privacy. The devices inside that boundary are a *group*,
-and each of its K devices adds noise of sigma / sqrt(K).
+The noise must be complete before a gradient is compressed with loss, is applied to a
+replica that may drift from the others, or leaves its *site*, the holder of the data.
+All that follows then costs no privacy. The devices that add up their gradients before
+that point are a *group*. If the whole noise has the standard deviation sigma, each of a
+group's K devices adds noise of sigma / sqrt(K).
 
-A *part* is what one process has of one group. It owns a fixed slice of its site's rows,
-takes each with the same probability, and pads the sample to a fixed size. So no row is
-in two groups, and no secret has to pass between processes.
+A *part* of the batch belongs to those devices of one group that are in one process. It
+owns a fixed slice of its site's rows, takes each row with the same probability, and
+pads the sample to a fixed size. So no row is in two groups, and no secret has to pass
+between processes.
 """
 
 import math
@@ -38,8 +41,9 @@ from diamond.runtime.data.sites.partition import to_rows
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.accounting import Mechanism, calibrate_sigma
 
-# Standard deviations of a sample's size to leave room for. Thinning a larger sample is
-# accounted for, and at this distance adds less than 0.1 % to epsilon.
+# A batch has room for a sample that is this many standard deviations above its mean
+# size. A larger sample is thinned, which the accounting covers and which adds less than
+# 0.1 % to epsilon.
 HEADROOM = 4.5
 
 
@@ -49,7 +53,7 @@ def draw_secret_bits(*shape: int) -> NDArray[np.uint64]:
 
 
 def draw_sample(num_rows: int, expected: float, room: int) -> Integers:
-    """Takes each row with probability `expected / num_rows`, and keeps `room` of them.
+    """Takes each row with probability `expected / num_rows`, up to `room` rows.
 
     Example:
         >>> sorted(draw_sample(3, 3, room=4).tolist()), len(draw_sample(3, 3, room=2))
@@ -83,17 +87,17 @@ def number_examples(data: Dataset) -> Dataset:
 
 @dataclass(frozen=True)
 class Sampling:
-    """How a private run fills its batches. All of it is public.
+    """The sizes by which a private run fills its batches. None of them is secret.
 
     Attributes:
         privacy: The scheme's `epsilon`, `delta` and `clip`.
         batch: The expected number of examples in a step, over all parts.
-        num_parts: Into how many equal parts a batch is cut.
+        num_parts: The number of equal parts into which a batch is cut.
         max_sample: The most examples in a part. A larger sample is thinned at random.
         room: The rows of a part, which are `max_sample` or more. The rest is padding
             of weight 0, so the noise does not depend on it.
         num_devices: The number of devices in the mesh, which share a batch equally.
-        group_size: The number of devices that together add one whole noise.
+        group_size: The number of devices whose noise adds up to the whole.
         site_rows: The training rows of each site, or of the whole data.
     """
 
@@ -136,7 +140,9 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     site_rows = [data.num_examples or 0]
     if isinstance(data, SiteDataset):
         site_rows = [counts.num_train for counts in data.counts]
-        for site, own in data.datasets.items():  # They may have changed since.
+        # A local site's rows may have changed since the sites told each other their
+        # counts.
+        for site, own in data.datasets.items():
             site_rows[site] = own.num_examples or site_rows[site]
     num_devices = math.prod(axis.size for axis in scheme.mesh)
     group_size = count_group_devices(scheme, has_sites=isinstance(data, SiteDataset))
@@ -156,11 +162,12 @@ class PrivateBatches(RationedBatches):
 
     Args:
         data: The examples, which are also what the other attributes describe.
-        sampling: How they are drawn.
+        sampling: The sizes of the samples.
         steps: The number of draws that the noise is calibrated for.
-        charge: Counts a draw for each of some parts, or raises.
+        charge: A function that counts one draw for each of the given parts, or raises
+            an error if the budget is used up.
         num_processes: The number of processes that share the mesh.
-        refund: Takes a number of draws of some parts out of the count again.
+        refund: A function that takes unused draws of the given parts off the count.
     """
 
     def __init__(
@@ -183,7 +190,7 @@ class PrivateBatches(RationedBatches):
         return getattr(self._data, name)
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes of a padded batch, without its secrets."""
+        """Returns the shapes of a padded batch's examples, without weights and keys."""
         return self._sampling.pad_shapes(self._data)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
@@ -209,6 +216,7 @@ class PrivateBatches(RationedBatches):
         self._refund(self._parts, count)
 
     def _draw(self, part: int) -> Batch:
+        """Returns one part of a batch, with its weights and the keys of its noise."""
         sampling, room = self._sampling, self._sampling.room
         site, index = divmod(part, sampling.parts_per_site)
         data: ArrayDataset = self._sites[site]
@@ -217,7 +225,8 @@ class PrivateBatches(RationedBatches):
         chosen = draw_sample(len(own), expected, sampling.max_sample)
         # Padding is computed like any example, so the time of a step tells nothing.
         rows = own[np.pad(chosen, (0, room - len(chosen)))]
-        # The mean over devices then divides by the expected batch, never the actual.
+        # With this weight, the mean over devices divides the sum of the gradients by
+        # the expected size of the batch, and never by its actual size, which is secret.
         weight = sampling.num_devices / sampling.batch
         sigma = sampling.find_sigma(site, self._steps) / math.sqrt(sampling.group_size)
         return data.read_to_train(rows, draw_secret_bits) | {

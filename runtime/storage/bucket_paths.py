@@ -2,8 +2,8 @@
 
     ~/.cache/diamondc/buckets/OWNER/s3/BUCKET/PREFIX
 
-`OWNER` is the process whose copy of a run it is, or `data`. All code works on the local
-path, and messages show the URL.
+For a run, `OWNER` names the process that holds the copy. For downloaded data, it is the
+word `data`. All code works on the local path, and messages show the URL.
 """
 
 import os
@@ -12,11 +12,11 @@ from pathlib import Path
 
 from diamond.runtime.storage.files import UrlError, find_cache_directory
 
-# `Path` leaves one of the two slashes.
+# The second slash is optional, since `Path` collapses the two into one.
 _PROTOCOL = re.compile(r"(s3|gs)://?")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
-# The most that one request to a bucket should carry. Checkpoints are cut into files of
-# this size wherever they are written, so that any run can be copied to a bucket.
+# One request to a bucket should carry at most this much. Checkpoints are cut into files
+# of this size wherever they are written, so that any run can be copied to a bucket.
 PIECE_BYTES = 16 * 2**20
 
 

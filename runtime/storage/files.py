@@ -1,4 +1,4 @@
-"""Hardened file I/O for run directories and caches.
+"""Reads and writes the files of run directories and caches, which are not trusted.
 
 A run directory may have been downloaded or tampered with, so its contents are
 untrusted. These helpers never follow symlinks inside the directory, open only regular

@@ -1,12 +1,12 @@
-"""Reads a log that a bucket has as a chain of pieces, since an object cannot grow.
+"""Joins a log that a bucket stores in pieces, since an object there cannot grow.
 
     metrics.jsonl                          the first piece
     metrics.jsonl.000000052311-9c0e41d7    the piece that starts at byte 52,311
 
 A piece's name has the length and the CRC-32 of all that precedes it. A reader starts at
-the first piece, and goes on for as long as a piece has the name of what it has read. A
-log that is a single object is thus a chain of one. A run that was copied from a bucket
-with another tool has these pieces on a disk, too.
+the first piece, computes the next name from all that it has read, and goes on for as
+long as such a piece exists. A log that is a single object is thus a chain of one. A run
+that was copied from a bucket with another tool has these pieces on a disk, too.
 """
 
 import os

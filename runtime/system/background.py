@@ -1,4 +1,8 @@
-"""Work in a background thread, such as heartbeats and the writing of checkpoints."""
+"""Runs work in background threads, such as heartbeats and the writing of checkpoints.
+
+The threads are daemons. Python waits at its exit for those of `ThreadPoolExecutor`, so
+a write that hangs would keep a stopped run alive.
+"""
 
 import contextlib
 import threading
@@ -30,7 +34,7 @@ def run_in_background(action: Callable[[], None]) -> Future[None]:
 def map_in_background(
     action: Callable[[str], object], names: Sequence[str], num_threads: int
 ) -> None:
-    """Calls `action` on each name in such threads, until done or one call has raised.
+    """Calls `action` on each name in daemon threads, and raises the first error.
 
     Example:
         >>> map_in_background(print, ["a"], num_threads=8)

@@ -1,4 +1,4 @@
-"""The temporary file that receives what XLA, Gloo and NCCL write to stderr.
+"""Manages the temporary file that receives what XLA, Gloo and NCCL write to stderr.
 
 The file has a name from the start, so that its text outlives a process that is killed.
 It is deleted after a normal exit, and after any other exit if it is empty.

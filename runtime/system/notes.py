@@ -1,4 +1,4 @@
-"""Notes for the user, which are either information or warnings.
+"""Distinguishes the warnings among the notes that a run gives the user.
 
 A note is a line of text that is handed to a `NoteFn`, such as `print` or the method
 `note` of a `Progress`. A warning is a `WarningNote`, so that code which shows only
@@ -34,7 +34,7 @@ def as_warning(message: object) -> WarningNote:
 
 
 def restore_note(text: str) -> str:
-    """Returns a note that was stored as text, with its level."""
+    """Returns a note that was stored as text, as a warning again if it was one."""
     return WarningNote(text) if text.startswith(_PREFIX) else text
 
 

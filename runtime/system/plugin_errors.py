@@ -1,6 +1,8 @@
 """Tells the exceptions of a `--plugin` from bugs of Diamond, by their tracebacks.
 
-Only the command line registers plugins. Python users get their own exceptions.
+A plugin is a user's Python file that adds a model, a loss or the like. If it raises an
+exception, a command shows the plugin's line and does not report a bug. Only the command
+line registers plugins, so a caller from Python gets the original exception.
 """
 
 import linecache
@@ -20,7 +22,7 @@ from diamond.runtime.failures import (
     is_out_of_memory,
 )
 
-# The folders of the plugins that this process has imported.
+# These are the folders of the plugins that this process has imported.
 PLUGIN_FOLDERS: set[Path] = set()
 _OWN_FOLDER = str(Path(__file__).parents[2]) + os.sep
 
@@ -60,7 +62,8 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
     # The outermost exception has the fullest message, and the innermost the origin.
     while isinstance(cause, Exception) and not is_out_of_memory(cause):
         if isinstance(cause, OSError):
-            # No setting is to blame. What may pass counts as a failure of the run.
+            # No setting is to blame for an `OSError`. One that may be temporary counts
+            # as a failure of the run, and any other as one of its setup.
             may_pass = is_of_data or isinstance(cause, ConnectionError | TimeoutError)
             kind = RunError if may_pass else SetupError
         if found := _find_plugin_line(cause, files):
@@ -85,8 +88,9 @@ def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | No
     # JAX keeps only the text of the traceback of a callback from a compiled program.
     quoted = re.findall(r'File "(.+)", line (\d+)', str(error))
     places += [(file, int(line)) for file, line in quoted]
-    # Diamond refuses a plugin's arguments with these two types. Any other that arises
-    # in Diamond is its own, even if a plugin made the call.
+    # Diamond refuses a plugin's arguments with these two types of error, so they are
+    # the plugin's fault. Any other error that arises in Diamond is Diamond's own, even
+    # if a plugin made the call.
     is_refusal = isinstance(error, ValueError | TypeError)
     for file, line in reversed(places):
         if file in files:

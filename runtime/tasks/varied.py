@@ -1,7 +1,7 @@
-"""Optimizers that read some of their numbers from their state.
+"""Builds optimizers that read some hyperparameters, or *numbers*, from their state.
 
-One compiled step then serves every value: a sweep sets them before a trial, and a
-population gives each member its own. They are saved and copied with the state.
+One compiled step then serves every value: a sweep sets the numbers before a trial, and
+a population gives each member its own. They are saved and copied with the state.
 """
 
 import functools

@@ -1,4 +1,9 @@
-"""The two backends: a compiled program on a device mesh, and the reference engine."""
+"""Adapts the two implementations of a training step to the interface of the loop.
+
+`MeshEngine` runs the compiled JAX program on a mesh of devices. `NumpyEngine` runs the
+*reference engine*, which simulates all replicas one after another in NumPy, and against
+which the compiled program is tested. `engine.py` documents the methods of both.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -41,7 +46,7 @@ from diamond.runtime.training.session import Session
 
 
 class MeshEngine(Backend):
-    """Trains a program on its data.
+    """Takes training steps with a compiled program on a mesh of devices.
 
     Raises:
         InvalidSchemeError: If the loss or a metric needs all examples in one process,
@@ -58,7 +63,9 @@ class MeshEngine(Backend):
         self.devices = list(program.mesh.devices.flat)
 
     def prepare(self, batch: Batch) -> Any:
-        # Routed ahead, rows that do not fit let the run save the steps before them.
+        # If embedding tables are sharded by rows, a batch may need more rows from one
+        # device than there is room for. Sharding the batch ahead of its step finds that
+        # out while the run can still save the earlier steps.
         return self.core.shard(batch) if self.core.plan.tables else batch
 
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
@@ -71,7 +78,11 @@ class MeshEngine(Backend):
         return evaluate_by_site(evaluate, self._data, program.task)
 
     def _find_equal_axis(self, state: State) -> str | None:
-        """Returns the axis of the sites if their models need not be averaged now."""
+        """Returns the mesh axis of the sites if their models are now equal, or None.
+
+        An evaluation then need not average the models, which would send them to each
+        other.
+        """
         scheme = self.core.scheme
         axis = find_site_axis(scheme)
         if axis is None or not replicas_agree_after(scheme, int(state.step)):
@@ -88,7 +99,7 @@ class MeshEngine(Backend):
         if not is_resharded(saved, meta):
             return None
         program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
-        # The current model, on the checkpoint's mesh.
+        # The old plan is that of the current model on the checkpoint's mesh.
         scheme = replace(
             program.scheme,
             mesh=saved_scheme.mesh,
@@ -139,18 +150,20 @@ class MeshEngine(Backend):
 
 def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
     """Returns whether all replicas over an axis have the same parameters."""
-    # Parameters have a leading dim for each loose axis.
+    # A *loose* axis is one along which replicas may differ. Parameters have a leading
+    # dim for each such axis.
     loose_axes = [each.name for each in plan.axes if each.is_loose]
     if axis not in loose_axes:
         return True
     dim = loose_axes.index(axis)
     is_equal = jax.jit(lambda x: (x.min(dim) == x.max(dim)).all())
-    # One at a time, as they may be in host memory.
+    # The parameters are moved to the device one at a time, as they may be offloaded to
+    # the host for lack of memory.
     return all(is_equal(move(x, DEVICE)) for x in jax.tree.leaves(params))
 
 
 class NumpyEngine(Backend):
-    """Trains a session from its equations. It only simulates traffic, and logs none."""
+    """Takes training steps with the NumPy reference, which sends and logs no bytes."""
 
     core: ReferenceEngine
 

@@ -31,9 +31,10 @@ class RunController:
     Args:
         schedule: The run's options.
         evaluations: Held-out metrics from before the run was resumed, by step.
-        saved_steps: The checkpoints that it has found.
-        skipped: The batches that it has skipped so far.
-        converged_step: The step after which a model that learns by sums is done.
+        saved_steps: The steps of the checkpoints that the run has found on resuming.
+        skipped: The batches that the run has skipped so far.
+        converged_step: The step at which a statistical model, such as a regression, has
+            converged, if it has.
 
     Example:
         >>> from diamond.dsl.vocabulary.evaluation import Best, Patience
@@ -61,7 +62,8 @@ class RunController:
         self.evaluations = dict(evaluations or {})
         self.saved_steps = set(saved_steps)
         self.skipped = skipped or SkippedBatches()
-        self._plateau: Plateau | None = None  # None until it is counted anew
+        # `stop_reason` counts this anew if it is None.
+        self._plateau: Plateau | None = None
 
     @property
     def uses_evaluations(self) -> bool:

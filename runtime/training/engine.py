@@ -1,8 +1,10 @@
-"""All that a training loop knows of what it trains, and the steps that it takes.
+"""Defines the *engine*, which is all that the training loop knows of what it trains.
 
-A `Backend` computes: `MeshEngine` with a compiled program, `NumpyEngine` with the
-reference engine. What acts between steps is a `Wrapper` of one, and `stack.py` puts
-them together.
+An `Engine` initializes a state, takes a step, and evaluates. A `Backend` is an engine
+that does the computing itself: `backends.py` has one for the compiled program and one
+for the NumPy reference. A `Wrapper` adds work between a backend's steps, such as the
+selection in population-based training, and `stack.py` puts them together. `iter_steps`
+drives any engine through the batches.
 """
 
 import contextlib
@@ -26,16 +28,18 @@ from diamond.runtime.training.metrics import Metrics, Record
 from diamond.runtime.training.session import Session
 
 Outputs = Mapping[str, Any]
-# Stops the clock once all steps so far are logged, and gives a function to log with.
+# A wrapper calls a `Pause` before it works between two steps. The context logs all
+# steps so far, stops the clock of the throughput, and yields a function that writes a
+# record to the log.
 Pause = Callable[[], AbstractContextManager[Callable[[Record], None]]]
 
 
 class MisfitError(DataError):
-    """The examples are readable, but more than the scheme's settings have room for."""
+    """The examples are readable, but exceed a capacity that the scheme has set."""
 
 
 class FitError(RunError):
-    """The rows determine no model. The message names the columns and a way out."""
+    """A model cannot be fitted to the rows. The message names the columns to blame."""
 
 
 @contextlib.contextmanager
@@ -62,12 +66,13 @@ class Engine(Protocol):
 
     Attributes:
         rows: The part of each batch that this process needs.
-        step_examples: The examples that a step trains on, if not those of its batch.
+        step_examples: The number of examples that a step trains on, or None if that is
+            the size of its batch.
         frozen_tensors: Parameters that no step changes.
         may_diverge: Whether parts of a healthy state may be non-finite.
-        devices: All that take part in a step.
+        devices: All devices that take part in a step.
         logs_every_step: Whether a step takes so long that it is logged at once.
-        has_loss: Whether the `"loss"` of a step means anything.
+        has_loss: Whether the `"loss"` of a step may be shown. A private step has none.
     """
 
     rows: slice = ALL_ROWS
@@ -82,15 +87,20 @@ class Engine(Protocol):
         """Returns the state at step 0, with parameters initialized from a PRNG key."""
 
     def prepare(self, batch: Batch) -> Any:
-        """Readies a batch for `step`, in another thread. May raise `RowError`."""
+        """Prepares a batch for `step`, in the thread that reads ahead.
+
+        Raises:
+            RowError: If the batch exceeds the capacity of a table that is sharded by
+                rows.
+        """
         return batch
 
     def begin_step(self, state: Any, pause: Pause) -> Any:
-        """Returns the state to step from. It sees each, also after a rollback."""
+        """Returns the state to step from. It is called before every step."""
         return state
 
     def is_compiled(self, state: Any) -> bool:
-        """Whether the next step needs no compiling, as each kind of step does once."""
+        """Returns whether the step that follows `state` is already compiled."""
 
     def step(self, state: Any, batch: Any) -> tuple[Any, Outputs]:
         """Returns the next state and arrays of metrics, which may not be ready yet.
@@ -143,7 +153,10 @@ class Engine(Protocol):
 
 
 class Backend(Engine, Protocol):
-    """Adapts `core`, a program or a reference engine, for the loop and for wrappers.
+    """An engine that computes with `core`, a compiled program or the NumPy reference.
+
+    Its further methods serve the wrappers. A *member* is one of the several models of
+    an ensemble or a population.
 
     A member is one of several models.
     """
@@ -161,21 +174,21 @@ class Backend(Engine, Protocol):
         return state, outputs
 
     def recount_bytes(self, state: Any) -> None:
-        """Has `count_bytes` go by the periods that are chosen up to `state`."""
+        """Updates `count_bytes` after an adaptive rule has chosen another period."""
         return
 
     def stack_optimizers(self, state: Any) -> Any:
         """Returns the optimizer's state as arrays `[members, ...]`."""
 
     def write_numbers(self, state: Any, numbers: Sequence[Numbers]) -> Any:
-        """Sets the numbers that each member's optimizer keeps in its state."""
+        """Returns the state with new hyperparameters in each member's optimizer."""
 
     def distill(self, session: Session, state: Any) -> Engine:
         """Returns the engine of a student that learns from the members."""
 
 
 class Wrapper:
-    """A backend that is another one in all that its subclass does not define."""
+    """Forwards to another backend every attribute that a subclass does not define."""
 
     def __init__(self, engine: Backend) -> None:
         self.engine = engine
@@ -201,21 +214,21 @@ def iter_steps(
     pause: Pause = lambda: contextlib.nullcontext(lambda record: None),
     around: Callable[[Any], AbstractContextManager[Any]] = contextlib.nullcontext,
 ) -> Generator[Step]:
-    """Steps whenever it is advanced, up to `stop` or until the engine is done.
+    """Takes one step for each item that it yields, until `stop` or convergence.
 
     Close it to end the thread that reads ahead.
 
     Args:
-        engine: Takes the steps.
-        data: Has the batches.
+        engine: The engine that takes the steps.
+        data: The source of the batches.
         state: The state to start from.
         stop: The number of the last step.
         batch_index: Maps a zero-based step to its batch.
-        pause: Is given to what acts between steps.
+        pause: The `Pause` that `Engine.begin_step` receives.
         around: Maps a state to the context in which its step is dispatched.
 
     Raises:
-        DataError: Once the steps before a batch that cannot be used are taken.
+        DataError: If a batch cannot be used. All steps before it are taken first.
     """
 
     def read(step: int) -> Any:

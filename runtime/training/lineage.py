@@ -1,4 +1,10 @@
-"""Reads the schedule that a population's model lived through out of the metrics log."""
+"""Reconstructs the hyperparameters with which a population's best model was trained.
+
+In population-based training, several models, the *members*, train side by side. In each
+*round*, the worst copy the weights of the best and perturb their hyperparameters. The
+final weights have thus passed through several members. This module follows them
+backwards through the rounds that the metrics log records.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -8,7 +14,8 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import iter_records
 
-# In the metrics log, a round. In a checkpoint's metadata, the best member.
+# The metrics log records a round under the first key, and a checkpoint's metadata names
+# the best member under the second.
 ROUND_KEY = "population"
 MEMBER_KEY = "member"
 

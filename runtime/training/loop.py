@@ -1,4 +1,4 @@
-"""The training loop: resume, step, evaluate, checkpoint, and stop cleanly.
+"""Runs the training loop, which resumes, steps, evaluates, saves and stops cleanly.
 
 `train` drives an `Engine`, usually a compiled JAX program. Steps are dispatched
 asynchronously, so the host prepares the next step while the devices run this one.
@@ -68,11 +68,13 @@ def train(
         engine: Initializes, steps and evaluates the state.
         dataset: Source of batches, which must be a pure function of the step.
         schedule: How to start and stop, and how often to evaluate, checkpoint and log.
-        store: Has the run directory, and the processes. Only rank 0 writes the log.
-        name: If given, the run is described anew once its checkpoint is accepted.
+        store: The run's checkpoints, directory and processes. Only rank 0 writes the
+            log.
+        name: The run's name. If it is given, `run.json` is rewritten once the
+            checkpoint has been accepted.
         progress: Progress reporter. Silent by default.
         log_to: Receives the numbers of each record of the log.
-        work: What an example amounts to, for reporting the throughput.
+        work: The tokens and FLOPs of one example, for reporting the throughput.
 
     Returns:
         The final metrics and the location of the final checkpoint.
@@ -107,7 +109,9 @@ def train(
                 stack.enter_context(log)
                 if name is not None:
                     run.write_info(name, schedule.total_steps, schedule.stop)
-        if not changes:  # Otherwise the checkpoint needs the inputs that it has.
+        # If settings have changed, the stored preprocessing must stay that of the
+        # latest checkpoint until a new one is saved.
+        if not changes:
             store.write_inputs()
         elif step < schedule.total_steps:
             log.write(restorer.describe_changes(step, changes))
@@ -171,7 +175,8 @@ class _Loop:
         """Trains to the end, rolling back on non-finite values if so configured."""
         first_step = int(state.step)
         checkpoints = self.store.checkpoints
-        # The members of a population, which may diverge, get their numbers in step 1.
+        # A population is not evaluated yet, since its members get their hyperparameters
+        # only in step 1.
         if self.schedule.shows_start and not (first_step or self.engine.may_diverge):
             self._show_start(state)
         while True:
@@ -274,7 +279,8 @@ class _Loop:
                 stack.enter_context(self.loss_tracker.stopwatch.paused())
                 stack.enter_context(self.progress.show_activity("compiling"))
                 # Compilation can take minutes. With no unsaved progress, a signal need
-                # not wait for it, unless rationed batches would be lost.
+                # not wait for it, unless the batches that were read ahead count against
+                # a privacy budget.
                 is_saved = step == (self.store.latest_step or 0)
                 if is_saved and not find_rationed(self.dataset):
                     self.store.wait()
@@ -292,7 +298,8 @@ class _Loop:
         step = int(state.step)
         with self.loss_tracker.stopwatch.paused():
             metrics, site_metrics = self.engine.evaluate(state, held_out)
-        # With nothing left to train, new settings belong to no checkpoint.
+        # If the loss or the data has changed and no step has followed, the metrics
+        # describe no checkpoint, and so are not logged.
         if not (
             self.restorer.restarts_comparison and step == self.restorer.resumed_step
         ):
@@ -309,7 +316,10 @@ class _Loop:
         return Evaluation(metrics, site_metrics)
 
     def _show_start(self, state: Any) -> None:
-        """Evaluates off the log, so that `keep` and `stop` see only trained steps."""
+        """Shows the metrics before the first step, and keeps them out of the log.
+
+        `keep` and `stop` thus compare only steps that have been trained.
+        """
         with fail_together(self.peers):
             held_out = self.dataset.held_out()
         if len(next(iter(held_out.values()))):
@@ -332,8 +342,9 @@ class _Loop:
             with self.loss_tracker.stopwatch.paused():
                 meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
                 self.store.save(state, **meta)
-                # If a run with rationed batches trained on during the write, a crash
-                # could cost its budget the steps of two intervals between checkpoints.
+                # Under a privacy budget, every step that is repeated is paid for. If
+                # the run trained on during the write, a crash could cost it the steps
+                # of two intervals between checkpoints.
                 if find_rationed(self.dataset):
                     self.store.wait()
             self.controller.record_save(step)

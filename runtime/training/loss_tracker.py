@@ -34,9 +34,10 @@ class LossTracker:
         progress: Receives the completed steps, mean loss and throughput.
         peers: The process group. All ranks must flush at the same steps.
         batch_size: Examples per step, for computing the throughput.
-        schedule: Has the steps between automatic flushes. Until there are its
-            `min_loss_steps`, the log has the mean of the other processes.
-        work: Gives the throughput in tokens and as a share of the devices' peak.
+        schedule: The loop's settings. `log_every` steps lie between automatic flushes.
+            A site's policy may set `min_loss_steps`, and until so many steps are
+            buffered, the log has only the mean of the other processes.
+        work: The tokens and FLOPs of one example, which convert the throughput.
         stopwatch: Times the steps. Pause it to exclude other work from the throughput.
     """
 
@@ -48,9 +49,10 @@ class LossTracker:
     schedule: TrainingSchedule
     work: ExampleWork
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
-    # Unread outputs, keyed by step.
+    # These are the outputs that have not been read yet, by step.
     _pending: dict[int, dict[str, Any]] = field(default_factory=dict)
-    _unreported: list[list[float]] = field(default_factory=list)  # [step][metric]
+    # These values have been read but not yet shared, by step and then by metric.
+    _unreported: list[list[float]] = field(default_factory=list)
     _steps_since_lap: int = 0
     _examples_per_second: float = 0.0
 

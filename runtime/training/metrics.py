@@ -32,11 +32,12 @@ from diamond.runtime.system.notes import as_warning
 # The log has no limit, so it is read line by line. One line has room for the metrics of
 # 100,000 sites, and a file with a longer line is not a log.
 MAX_LINE_BYTES = 2**24
-BLOCK_BYTES = 2**20  # that are read at once
-# Marks a change of settings after which evaluations measure something else.
+BLOCK_BYTES = 2**20  # This much of the file is read at once.
+# This key marks a change of settings after which evaluations measure something else.
 RESTARTS_COMPARISON = "restarts_comparison"
-EVALUATION_KEYS = "evaluation", RESTARTS_COMPARISON  # for `extract_evaluations`
-# Marks the step after which a model that learns by sums is done.
+# `extract_evaluations` needs only the records that have one of these keys.
+EVALUATION_KEYS = "evaluation", RESTARTS_COMPARISON
+# This key marks the step at which a statistical model has converged.
 CONVERGED = "converged"
 NOT_CONVERGED = as_warning(
     "the model has not converged: raise `train.steps` to continue, or start "
@@ -324,7 +325,7 @@ def read_evaluations(
 
 
 def find_converged_step(records: Iterable[Record]) -> int | None:
-    """Returns the step after which a model that learns by sums was done, if any."""
+    """Returns the step at which a statistical model has converged, if it has."""
     return next((record["step"] for record in records if record.get(CONVERGED)), None)
 
 

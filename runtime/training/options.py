@@ -1,4 +1,8 @@
-"""Checks the engine and the numbers of devices and processes against a scheme."""
+"""Checks the engine and the numbers of devices and processes against a scheme.
+
+The *scheme* declares a mesh of devices. The options of a command, or of `diamond.run`,
+say how to run it, and this module refuses those that contradict the mesh.
+"""
 
 import math
 

@@ -1,4 +1,9 @@
-"""Tells the user and the metrics log which adaptive period is in force."""
+"""Tells the user and the metrics log how often the replicas currently exchange.
+
+Under `local`, replicas train apart for a *period* of some steps before they average
+their models. An adaptive period changes during the run, and the traffic changes with
+it.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,8 +20,9 @@ from diamond.runtime.training.metrics import is_number, iter_records
 def read_wire_bytes(plan: Plan, metrics: Path) -> dict[str, float]:
     """Returns a finished run's mean bytes per step and device, by mesh axis.
 
-    The plan only bounds those of `by_loss`, so they are taken from the run's log. They
-    are left out if it has none, as with the reference engine.
+    Under `by_loss`, the period follows the loss, so the plan has only an upper bound
+    and the bytes are taken from the run's log. The result is empty if the log has none,
+    as with the reference engine.
     """
     if not any(isinstance(each.adaptive, ByLoss) for each in plan.agreements):
         return plan.wire_bytes()
@@ -28,7 +34,7 @@ def read_wire_bytes(plan: Plan, metrics: Path) -> dict[str, float]:
 
 
 class PeriodLog(Wrapper):
-    """Follows the periods that an engine chooses in a phase, and what they send."""
+    """Wraps an engine to report each change of the period, and to recount its bytes."""
 
     def __init__(
         self, engine: Backend, axis: str, phase: Phase[Any], note: Callable[[str], None]

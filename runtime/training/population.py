@@ -1,9 +1,13 @@
-"""Judges the members of a population, replaces the worst, and records who did.
+"""Runs the selection of population-based training between the steps of an engine.
 
-`compiler/parallelism/population.py` states the algorithm. Every decision is a function
-of the seed, the step and the state, so all processes and both engines reach the same
-ones, and so does a resumed run. A round comes before its step: a checkpoint holds the
-members as they were judged.
+Several models, the *members*, train side by side with different hyperparameters, which
+the code calls their *numbers*. In each *round*, all members are judged on held-out
+examples. The worst then copy the weights of the best, and perturb their numbers.
+`compiler/parallelism/population.py` states the algorithm.
+
+Every decision is a function of the seed, the step and the state, so all processes and
+both engines reach the same ones, and so does a resumed run. A round takes place just
+before a step, so a checkpoint holds the members as they were judged.
 """
 
 import math
@@ -67,6 +71,7 @@ def perturb_number(domain: Range, value: float, distance: float) -> float:
 
 
 def _locate(domain: Range, share: float) -> float:
+    """Returns the number that lies a `share`, from 0 to 1, along a range."""
     # An optimizer's number is real, even if both ends of its range are written whole.
     real = Range(domain.path, float(domain.low), float(domain.high), domain.is_log)
     return real.locate(float(share))
@@ -94,9 +99,9 @@ class Selection(Wrapper):
     """An engine that holds rounds, and whose model is the best member of a population.
 
     Args:
-        engine: Trains all members.
+        engine: The backend that trains all members.
         scheme: A scheme with a population.
-        data: Has the held-out examples.
+        data: The dataset, on whose held-out examples the members are judged.
         peers: The process group.
         note: Receives a line for each replaced member.
 
@@ -104,7 +109,7 @@ class Selection(Wrapper):
         InvalidSchemeError: If no examples are held out.
     """
 
-    may_diverge = True  # It is the best member that has to be finite.
+    may_diverge = True  # Only the best member has to be finite.
 
     def __init__(
         self, engine: Backend, scheme: Scheme, data: Dataset, peers: Peers, note: LogFn
@@ -120,11 +125,13 @@ class Selection(Wrapper):
         self._count = self._config.count_replaced(axis.size)
         self._ranges = [x for x in scheme.vary if isinstance(x, Range)]
         self._peers, self._note = peers, note
-        # A checkpoint needs them, also one that is saved because the data is lost.
+        # Every checkpoint names the best member, even one that is saved because the
+        # data can no longer be read. So the held-out examples are read now.
         with fail_together(peers):
             self._held_out = data.held_out()
         self._num_held_out = len(next(iter(self._held_out.values())))
-        # By step and number of examples: a round, an evaluation and a save share them.
+        # This caches the members' metrics by the step and the number of examples, since
+        # a round, an evaluation and a save may all need them.
         self._judged: dict[tuple[int, int], list[Metrics]] = {}
 
     def begin_step(self, state: Any, pause: Pause) -> Any:
@@ -173,7 +180,7 @@ class Selection(Wrapper):
                     values = values.reshape(len(values), -1)
                     sums[row, members, column] += values.sum(1, np.float64)
                     counts[row, members, column] += values.shape[1]
-        # A process may hold none but diverged members.
+        # The processes combine their sums, since one may hold only diverged members.
         totals = self._peers.all_gather([sums.tolist(), counts.tolist()])
         means = np.divide(*np.sum(totals, 0))
         best = np.where(np.isfinite(means[..., 0]), means[..., 0], np.inf).argmin(1)
@@ -211,6 +218,7 @@ class Selection(Wrapper):
         return sorted(keys, key=keys.__getitem__)
 
     def _replace_worst(self, state: Any) -> tuple[Any, list[Numbers], Record]:
+        """Holds a round, and returns the state, the numbers and the log's record."""
         step, num_examples = int(state.step), self._num_held_out
         num_examples = min(self._config.examples or num_examples, num_examples)
         ranking = self._rank(state, num_examples)
@@ -242,6 +250,7 @@ class Selection(Wrapper):
         return state, numbers, {"scores": scores, "sources": origins}
 
     def _read_numbers(self, state: Any) -> list[Numbers]:
+        """Returns each member's hyperparameters, as its optimizer's state has them."""
         stacked = read_numbers(self.engine.stack_optimizers(state))
         # The shortest text of a float32 is the number that it was rounded from.
         return [

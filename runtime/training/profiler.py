@@ -42,7 +42,8 @@ class Profiler:
     progress: Progress
     stopwatch: Stopwatch
     _is_tracing: bool = False
-    _first_step: int = 0  # Of the trace. Both count from 1.
+    # These are the first and the last step of the trace, counted from 1.
+    _first_step: int = 0
     _last_step: int = 0
 
     @contextlib.contextmanager
@@ -90,7 +91,8 @@ class Profiler:
         steps = range(step, min(step + NUM_TRACED_STEPS, self.total_steps))
         if not all(self.engine.is_compiled(state._replace(step=i)) for i in steps):
             return
-        jax.block_until_ready(state)  # Keeps the end of the previous step out.
+        # Waiting keeps the end of the previous step out of the trace.
+        jax.block_until_ready(state)
         # JAX names a trace after the host and the time, which processes may share.
         own_dir = [f"process-{self.peers.rank}"] if self.peers.num_processes > 1 else []
         options = jax.profiler.ProfileOptions()
@@ -103,7 +105,8 @@ class Profiler:
                 files.make_directory(path := path / name)
             with self.stopwatch.paused():
                 jax.profiler.start_trace(path.parent.parent, profiler_options=options)
-        except (OSError, RuntimeError) as error:  # Such as a trace of the user's own.
+        # The user may already have started a trace of their own.
+        except (OSError, RuntimeError) as error:
             self.directory = None
             self._warn(f"{directory}: {format_reason(error)}")
             return

@@ -1,4 +1,4 @@
-"""The value returned by `diamond.run`.
+"""Defines the value that `diamond.run` returns.
 
 A result holds metrics and the path of the final checkpoint, but no parameters, so
 keeping it does not keep the training state in device memory. `load_model` reads the

@@ -1,4 +1,4 @@
-"""The settings that control the training loop, as opposed to a single step.
+"""Holds the settings that control the training loop, as opposed to a single step.
 
 `make_schedule` extracts them from the user's `train` block, so that `loop.train` does
 not need the full configuration and can be driven directly by tests and benchmarks. This
@@ -40,10 +40,11 @@ class TrainingSchedule:
         seed: Seed for the initial state.
         may_resize: Whether to resume from a checkpoint with a different replica count.
         may_change: Whether to resume from a checkpoint with different settings.
-        counts_epochs: Whether `total_steps` stands for so many batches of examples.
+        counts_epochs: Whether `total_steps` was computed from a number of epochs.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
-        pauses: Asked after each step whether all processes should save and stop.
+        pauses: A function that is asked after each step whether all processes should
+            save and stop, as when a sweep turns to another trial.
         shows_start: Whether to show the held-out metrics before the first step.
     """
 

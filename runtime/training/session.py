@@ -1,4 +1,4 @@
-"""A session: a scheme with its data and its task, ready to be planned or trained.
+"""Defines a `Session`, which joins a scheme with its data and its task.
 
 A scheme is the user's training configuration, and its task is the model, loss and
 optimizer as pure functions. A `Session` lazily derives the plan (the compiler's
@@ -46,8 +46,9 @@ Shapes = Mapping[str, jax.ShapeDtypeStruct]
 class Method:
     """How a step learns from the examples. This class is plain gradient descent.
 
-    Private gradients and learning by sums override what they do otherwise. A session
-    may be copied with another scheme or other data, so each function gets the session.
+    Differential privacy (`privacy/method.py`) and the statistical models
+    (`sums/method.py`) each have a subclass. A session may be copied with another scheme
+    or other data, so each function gets the session.
     """
 
     def find_step_shapes(self, session: "Session") -> Shapes:
@@ -79,7 +80,7 @@ class Method:
         return ""
 
     def describe_sent(self) -> list[str]:
-        """Lists what an exchange sends, unless that is the plan's tensors."""
+        """Describes what an exchange sends, unless that is the plan's tensors."""
         return []
 
 
@@ -105,8 +106,8 @@ class Session:
         inputs: Preprocessing and pretrained-model files, for inference and export.
         counts_epochs: Whether the user gave the length of the run in epochs.
         has_user_metrics: Whether evaluations call functions of the user.
-        method: How its steps learn.
-        model_files: What the run keeps of a model that is a graph.
+        method: The way in which a step learns from its examples.
+        model_files: The files that the run keeps of a PyTorch model, such as its graph.
     """
 
     scheme: Scheme
@@ -125,7 +126,7 @@ class Session:
 
     @property
     def regime(self) -> Regime:
-        """What the model's way of learning needs."""
+        """The traits of the way the model learns, such as having gradients."""
         return find_regime(self.scheme.model)
 
     @property

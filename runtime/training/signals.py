@@ -1,4 +1,4 @@
-"""Graceful shutdown: the first signal requests a checkpoint, the second exits at once.
+"""Handles stop signals: the first requests a checkpoint, and the second exits.
 
 How a signal is delivered depends on the handler that was installed before training:
 

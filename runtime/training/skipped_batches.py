@@ -1,4 +1,4 @@
-"""Bookkeeping for skipping batches after a non-finite loss.
+"""Keeps track of the batches that a run skips after a non-finite loss.
 
 If `train.non_finite` is `skip` or `roll_back`, the training loop recovers from a NaN or
 infinity by restoring the latest checkpoint. Training is deterministic, so it must also
@@ -12,9 +12,9 @@ from typing import Any
 
 from diamond.runtime.failures import RunError
 
-# Rollbacks to the same checkpoint before the run gives up.
+# A run gives up after this many rollbacks to the same checkpoint.
 MAX_ROLLBACKS = 10
-_META_KEY = "left_out"  # Part of the checkpoint format.
+_META_KEY = "left_out"  # Checkpoints store this key, so it must not change.
 
 
 class NonFiniteError(RunError):
@@ -30,7 +30,7 @@ class NonFiniteError(RunError):
 
 
 class EndedEarlyError(RunError):
-    """The settings let the run go no further. The message adds advice to `reason`."""
+    """A run cannot go on with its settings. The message adds advice to `reason`."""
 
     def __init__(self, reason: str, sequel: str = "") -> None:
         super().__init__(reason + sequel)
@@ -104,7 +104,8 @@ class SkippedBatches:
                 f", after {MAX_ROLLBACKS} rollbacks to step {checkpoint_step}: lower "
                 "the learning rate, or clip gradients",
             ) from failure
-        # Two batches, because a bad update only shows in the next step's loss.
+        # Two batches are skipped, because a bad update only shows in the next step's
+        # loss.
         first_step = (
             checkpoint_step if skip_all else max(checkpoint_step, failure.step - 2)
         )

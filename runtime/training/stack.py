@@ -1,4 +1,9 @@
-"""Builds a session's engine: a backend, wrapped in what acts between its steps."""
+"""Builds the engine that takes a run's steps, from a backend and its wrappers.
+
+The backend computes a step, with the compiled program or with the NumPy reference
+(`backends.py`). Each feature that acts between two steps, such as the selection of a
+population, wraps it. The training loop sees only the outermost wrapper.
+"""
 
 from collections.abc import Callable
 

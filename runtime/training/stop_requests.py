@@ -1,4 +1,10 @@
-"""Decides whether a run must end before its last step, the same in every process."""
+"""Decides whether a run must end before its last step, alike in every process.
+
+One process may get a signal, lose its data, use up its quota of traffic, or fail to
+save. If it stopped alone, the others would wait for it forever. So it passes its reason
+to a `StopConsensus`, through which all processes agree on the step after which they
+stop.
+"""
 
 import enum
 from dataclasses import dataclass
@@ -12,7 +18,10 @@ from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
 class PausedError(RunError):
-    """The run is saved, as its schedule `pauses`, with these held-out metrics."""
+    """The run has saved and stopped because `TrainingSchedule.pauses` asked it to.
+
+    `metrics` are the held-out metrics at that `step`.
+    """
 
     def __init__(self, step: int, metrics: LoggedMetrics) -> None:
         super().__init__(f"the run pauses after step {step}")
@@ -27,6 +36,7 @@ class _StopReason(enum.IntEnum):
     SAVE_FAILED = -2
 
 
+# This reason is no failure: the schedule has asked the run to pause.
 PAUSE = -3
 _PEER_STOP_MESSAGES: dict[int, str] = {
     _StopReason.DATA_FAILED: "another process can no longer read its data",

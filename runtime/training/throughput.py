@@ -1,4 +1,9 @@
-"""Finds what an example amounts to, in tokens and in time at the devices' peak."""
+"""Measures the work in one example, by which the loop converts its throughput.
+
+The loop counts examples a second. With an example's number of tokens, that gives tokens
+a second. With the time that its FLOPs would take at the devices' peak speed, it gives
+the model FLOPs utilization (MFU).
+"""
 
 from collections.abc import Iterable
 
@@ -14,7 +19,8 @@ from diamond.runtime.tasks.targets import are_tokens
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.session import Session
 
-# What GPUs and TPUs multiply fp32 arrays in, by `jax_default_matmul_precision`.
+# GPUs and TPUs multiply fp32 arrays in a type that depends on the setting
+# `jax_default_matmul_precision`. Each type has its own peak speed.
 _PRODUCT_TYPES = {
     "gpu": dict.fromkeys(("default", "bfloat16", "high", "tensorfloat32"), "tf32")
     | dict.fromkeys(("highest", "float32"), "fp32"),

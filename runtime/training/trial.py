@@ -1,6 +1,8 @@
-"""A *trial*: one training among many in a process, whose failure is only its result.
+"""Runs a *trial*, which is one of many trainings in a process.
 
-`sweep`, `compare --to` and `plan --measure` all train through `run_trial`.
+`sweep`, `compare --to` and `plan --measure` all train through `run_trial`. A trial
+whose settings make it fail or diverge does not end the command: the failure becomes its
+`Outcome`. Trials that differ only in hyperparameters can share one compiled program.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -35,8 +37,10 @@ class Outcome(NamedTuple):
     """How a trial ended. It holds no exception, whose traceback would hold the state.
 
     Attributes:
-        status: `finished` includes a target that is reached.
-        points: `(step, held-out value)`, of which the last is the trial's score.
+        status: The way in which it ended. A trial that reaches its target is
+            `finished`.
+        points: Pairs of a step and a held-out value. The last value is the trial's
+            score.
         reason: Why it failed or diverged.
         failure: The kind of error with which `diamondc run` would have ended.
     """
@@ -55,6 +59,8 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class _SharingSession(Session):
+    """A session that borrows the plan and the compiled program of another."""
+
     shared: Session
     numbers: Mapping[str, float]
 
@@ -72,7 +78,9 @@ def share_program(
 ) -> Session:
     """Returns a session with other fields, which trains in the program of `shared`.
 
-    `numbers` are the values that the program reads from its state, by path.
+    `changes` are the fields that differ. `numbers` are hyperparameters, such as the
+    learning rate, by their path in the scheme. The program reads them from its state,
+    and so need not be compiled again.
     """
     values = {field.name: getattr(shared, field.name) for field in fields(shared)}
     return _SharingSession(**values | changes, shared=shared, numbers=numbers or {})
@@ -82,7 +90,8 @@ def prepare_trials(num_devices: int, peers: Peers) -> None:
     """Starts XLA, which fixes the number of devices, for the largest mesh."""
     if (count := peers.num_processes) > 1:
         share_gpus(peers, num_devices // count)
-    prepare_devices(num_devices, precision="bf16", num_processes=count)  # sets no flag
+    # Unlike the other precisions, bf16 sets no global flag of JAX.
+    prepare_devices(num_devices, precision="bf16", num_processes=count)
 
 
 def run_trial(
@@ -94,8 +103,10 @@ def run_trial(
     any trial is raised: a signal, a full disk, data that has become unreadable, a bug.
 
     Args:
-        open_trial: Returns the session, which may have been opened before.
-        until: Trains it as far as it is to go: a sweep's `Slice`, or `ToTarget`.
+        open_trial: A function that returns the session, which may have been opened
+            before.
+        until: A function that trains the session as far as it is to go, such as a
+            sweep's `Slice` or a comparison's `ToTarget`.
     """
     session = None
     try:
@@ -106,7 +117,8 @@ def run_trial(
                 return until(session)
     except Exception as error:
         failure = as_plugin_failure(error)
-        if failure and session is None:  # Even a missing file may be this value's.
+        # While a trial opens, even a missing file may be the fault of its settings.
+        if failure and session is None:
             return Outcome("failed", (), str(failure), type(failure))
         if (outcome := _blame_settings(failure or error)) is None:
             raise
@@ -114,10 +126,12 @@ def run_trial(
 
 
 def _blame_settings(error: Exception) -> Outcome | None:
+    """Returns the outcome for an error that a trial's settings caused, or else None."""
     if isinstance(error, SchemeError):
         first = next(d for d in error.diagnostics if d.severity == "error")
         error = InvalidSchemeError(f"{first.code}: {first.message}")
-    # The loop has its own error for data that it could read and no longer can.
+    # A `DataError` here comes from the settings. If data becomes unreadable during
+    # training, the loop raises a `RunError` instead.
     blamed = DivergedError | EndedEarlyError | InvalidSchemeError | DataError | FitError
     if not (isinstance(error, blamed) or is_out_of_memory(error)):
         return None

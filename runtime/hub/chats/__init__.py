@@ -1,7 +1,10 @@
-"""Conversations as training data, with the loss only on the answers.
+"""Turns conversations into training data, with the loss only on the answers.
 
-Start with `dataset.py`. `files.py` reads conversations in their several layouts, and
-`template.py` turns each into text. A template is a program that comes with a model, so
-it runs in the separate process of `sandbox.py`. `tokens.py` tokenizes the text into the
-cache and marks the answers, and `dataset.py` packs the conversations into rows.
+1. `files.py` reads conversations in the layouts that data sets commonly have.
+2. `template.py` turns each into text with the model's *chat template*. That is a Jinja
+   program which comes with the model, so it runs in the process of `sandbox.py`.
+3. `tokens.py` tokenizes the text into a cache, and marks the tokens of the answers.
+4. `dataset.py` packs the conversations into rows of the model's length.
+
+Start reading at `open_chats` in `dataset.py`, which runs these stages.
 """

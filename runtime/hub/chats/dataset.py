@@ -1,8 +1,11 @@
-"""`data chats`: conversations, packed into rows, with targets only in the answers.
+"""Opens `data chats`, which packs conversations into rows for a language model.
+
+A row has the input tokens `x` and the next tokens `y`. Outside the assistant's answers,
+`y` has a value that the loss ignores. Several short conversations may share one row.
 
 A conversation's last token predicts nothing. In a packed row, `SEPARATOR` takes its
-place in `x`, so that the model's mask of documents keeps conversations apart. No real
-token would do, since any may occur inside one.
+place in `x`, and the model lets no attention cross a separator. No real token could
+serve for this, since any may occur inside a conversation.
 """
 
 import bisect
@@ -30,13 +33,21 @@ from diamond.runtime.hub.imported.folder import find_folder
 from diamond.runtime.system.notes import as_warning
 
 SEPARATOR = -1
-MAX_HELD_OUT = 2000  # conversations that a fraction holds out
-NUM_CANDIDATES = 1024  # conversations among which a row finds those that fill it
+MAX_HELD_OUT = 2000  # A fraction in `held_out` selects at most this many conversations.
+NUM_CANDIDATES = 1024  # Each row is filled from a pool of this many conversations.
 
 
 @dataclass(frozen=True)
 class _Rows:
-    """`x` or `y`, read on demand. A row is a source and some of its conversations."""
+    """The array `x` or `y`, whose rows are read from the cache of tokens on demand.
+
+    Attributes:
+        rows: For each row, a cache and the indices of the row's conversations in it.
+        context: The number of tokens in a row.
+        padding: The value of unused positions, and in `y` of tokens that are not
+            learned.
+        shift: 0 for the inputs `x`, and 1 for the targets `y`.
+    """
 
     rows: list[tuple[ChatTokens, Any]]
     context: int
@@ -51,6 +62,7 @@ class _Rows:
         for rest, row in zip(values, rows, strict=True):
             source, chats = self.rows[row]
             for tokens in map(source.read, chats):
+                # The cache stores a token of an answer as `~token`, which is negative.
                 ids = np.where(
                     tokens < 0, ~tokens, self.padding if self.shift else tokens
                 )
@@ -61,13 +73,20 @@ class _Rows:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ChatDataset(ArrayDataset):
-    """Rows of conversations. `summary` quotes one, so it must stay at its site."""
+    """A dataset whose rows are packed conversations.
+
+    `summary` describes it for the user. That text quotes a conversation, so it must not
+    be sent to other holders of data.
+    """
 
     arrays: dict[str, Any]
     summary: str = field(default="", kw_only=True)
 
     def unpack(self, count: int) -> ArrayDataset:
-        """Gives a row each to `count` conversations of each set, or to all."""
+        """Returns up to `count` conversations of each split, each in a row of its own.
+
+        A policy uses this to count conversations, and not the rows that they share.
+        """
         rows: list[Any] = []
         for part in (self.train_rows, self.held_out_rows):
             num_train, packed = len(rows), (self.arrays["x"].rows[i] for i in part)
@@ -81,7 +100,12 @@ class ChatDataset(ArrayDataset):
 def read_model_files(
     config: Chats, root: Path, model: Any, base: str | None
 ) -> dict[str, bytes]:
-    """Returns the template and tokenizer that `config` names, or the model's."""
+    """Returns the files of the chat template and of the tokenizer, by name.
+
+    They come from the folder of an imported `model`, or else from `base`, the folder of
+    the pretrained weights. A `template` or `tokenizer` in `config` replaces the
+    model's.
+    """
     paths = {name: root / base / name for name in FILES} if base else {}
     if folder := find_folder(model, root):
         paths = {name: folder.path / name for name in FILES if name in MAX_FILE_BYTES}
@@ -124,6 +148,7 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         train, held_out = split_held_out(
             size, min(config.held_out, MAX_HELD_OUT / size)
         )
+    # A held-out conversation that is also trained on is found by comparing tokens.
     unseen = Counter(other.read(index).tobytes() for index in held_out.tolist())
     for index in train[np.isin(source.lengths[train], other.lengths[held_out])]:
         unseen.pop(source.read(index).tobytes(), None)
@@ -133,12 +158,14 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
         log(warning)
-    # Learned positions would not start anew with each conversation. Under `privacy`, no
-    # conversation may decide which rows the others are in.
+    # Packing needs the built-in transformer, whose learned positions would not start
+    # anew with each conversation. Under `privacy`, one conversation must not influence
+    # which rows the others are in.
     packs = config.pack and not options.is_private
     packs = packs and isinstance(model, Transformer) and model.positions != "learned"
     rows = _pack(source, train, context * packs)
-    if len(rows) < config.batch:  # Apart, they may still fill a batch.
+    # With a row for each, the conversations may still fill a batch.
+    if len(rows) < config.batch:
         rows = _pack(source, train, 0)
     num_rows, mean_length = len(rows), source.lengths[train].sum() / len(rows)
     rows += _pack(other, held_out, context * packs)
@@ -165,7 +192,10 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
 
 
 def _pack(source: ChatTokens, chats: Integers, size: int) -> list[Any]:
-    """Fills each row with the longest conversations that fit, and with one at least."""
+    """Packs conversations into rows of `size` tokens, taking the longest that fit.
+
+    If `size` is 0, each conversation gets a row of its own.
+    """
     if not size:  # The rows then keep the order of the conversations.
         return [(source, chat) for chat in chats.astype(np.int32)[:, None]]
     rows, chats = [], chats[make_permutation(0, 1, len(chats))]
@@ -182,6 +212,7 @@ def _pack(source: ChatTokens, chats: Integers, size: int) -> list[Any]:
 
 
 def _show_example(tokens: Any, tokenizer: Any) -> str:
+    """Returns a conversation's text for the user, with the learned parts marked."""
     text = "the first conversation, with the loss on what is between [[ and ]]\n"
     for is_learned, run in itertools.groupby(tokens.tolist(), lambda x: x < 0):
         part = tokenizer.decode([max(x, ~x) for x in run], skip_special_tokens=False)

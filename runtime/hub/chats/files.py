@@ -1,4 +1,10 @@
-"""Reads conversations one at a time, and gives all their layouts one form."""
+"""Reads conversations from JSON or Parquet files, and converts them to one form.
+
+Data sets write a conversation as a list of messages, as a prompt and its completion, or
+as an instruction and its output, and they have several names for each role. All of
+these become a `Chat`, whose messages have the `role` and `content` that chat templates
+expect. JSON with one conversation on each line is streamed, and may be compressed.
+"""
 
 import contextlib
 import io
@@ -12,18 +18,30 @@ from typing import Any, NamedTuple
 from diamond.runtime.data.readers.corpus import DECOMPRESSORS, ENCODINGS, READ_ERRORS
 from diamond.runtime.failures import DataError, as_data_error
 
-MAX_CHARACTERS = 2**26  # of a line, or of a file that is one JSON array
+# This limits one line, or a whole file if that is a single JSON array.
+MAX_CHARACTERS = 2**26
 ONE_A_LINE = "write each conversation as JSON on one line"
 ROLES = {role: role for role in ("system", "developer", "user", "assistant", "tool")}
 ROLES |= dict.fromkeys(("gpt", "model", "function_call"), "assistant")
 ROLES |= dict.fromkeys(("observation", "ipython", "function"), "tool")
 ROLES |= {"human": "user"}
+# The list of messages has one of these names.
 LISTS = "messages", "conversations", "conversation"
-SWITCHES = "weight", "train", "training", "loss"  # With 0, an answer is not learned.
+# An answer is not learned if one of these fields of its message is 0 or false.
+SWITCHES = "weight", "train", "training", "loss"
 
 
 class Chat(NamedTuple):
-    """A conversation as templates take it, with the indices of the turns to learn."""
+    """One conversation, in the form that chat templates take.
+
+    Attributes:
+        place: The file and the line or row, for errors.
+        turns: The messages, each with its `role` and `content`.
+        tools: The descriptions of the functions that the assistant may call, if any.
+        answers: The indices of the messages that the model should learn to write.
+        unread_fields: The names of the record's other fields, of which the user is
+            told.
+    """
 
     place: str
     turns: list[dict[str, Any]]
@@ -40,6 +58,7 @@ def read_chats(path: Path) -> Iterator[Chat]:
             place = f"{path}, {position}"
             try:
                 chat = _parse_chat(place, _parse_json(record, "it"))
+                # Encoding finds invalid text now, while its place is known.
                 json.dumps(chat[1:], ensure_ascii=False).encode()
                 yield chat
             except UnicodeError:
@@ -52,6 +71,7 @@ def read_chats(path: Path) -> Iterator[Chat]:
 
 
 def _read_records(path: Path) -> Iterator[tuple[str, Any]]:
+    """Yields each record of a file with its position, as JSON text or parsed."""
     with path.open("rb") as raw:
         head = raw.read(16)
     if head.startswith(b"PAR1"):
@@ -74,7 +94,8 @@ def _read_records(path: Path) -> Iterator[tuple[str, Any]]:
                 raise ValueError(
                     f"the value in line {number} is too long: {ONE_A_LINE}"
                 )
-            line = line.lstrip("\ufeff").rstrip()  # Joined files have several marks.
+            # Files that were concatenated may each begin with a byte order mark.
+            line = line.lstrip("\ufeff").rstrip()
             if is_array:
                 items = _parse_json(line, "it")
                 yield from ((f"item {n}", x) for n, x in enumerate(items, 1))
@@ -83,14 +104,20 @@ def _read_records(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _drop_nulls(value: Any) -> Any:
-    """Parquet gives each object the keys of all others, which a template would show."""
+    """Removes the null fields of all objects, which a template would otherwise print.
+
+    Parquet gives each object of a column the keys of all the others, with null values.
+    """
     if isinstance(value, dict):
         return {key: _drop_nulls(x) for key, x in value.items() if x is not None}
     return [*map(_drop_nulls, value)] if isinstance(value, list) else value
 
 
 def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Two messages without `}, {` between them would be read as the second."""
+    """Builds a JSON object, and refuses one that has a key twice.
+
+    If the `}, {` between two messages is missing, the first would otherwise be lost.
+    """
     if len(fields := dict(pairs)) < len(pairs):
         [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
         raise ValueError(f"an object has the field {key!a:.40} twice")
@@ -98,6 +125,7 @@ def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parse_json(value: Any, name: str) -> Any:
+    """Parses `value` if it is text, and returns any other value as it is."""
     if not isinstance(value, str):
         return value
     try:
@@ -108,10 +136,11 @@ def _parse_json(value: Any, name: str) -> Any:
 
 
 def _parse_chat(place: str, record: Any) -> Chat:
+    """Converts a record of any known layout to a `Chat`, or raises `ValueError`."""
     prompt: list[Any] = []
     if isinstance(record, dict):
         record = {key: value for key, value in record.items() if value is not None}
-    rest: Any  # It loses each field that is read.
+    rest: Any  # Each field is removed from this dict when it is read.
     match record:
         case {**rest} if keys := [key for key in LISTS if key in rest]:
             turns = _parse_json(rest.pop(keys[0]), "the list of messages")
@@ -160,6 +189,7 @@ def _parse_chat(place: str, record: Any) -> Chat:
 
 
 def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
+    """Converts a message of any known layout to one with `role` and `content`."""
     if not isinstance(turn, dict):
         raise ValueError(f"{name} is not an object with `role` and `content`")
     turn = {key: value for key, value in turn.items() if value not in (None, [])}
@@ -185,7 +215,8 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
     for call in turn.get("tool_calls", ()):
         match call:
             case {"function": {"name": str()} as used} | ({"name": str()} as used):
-                # OpenAI's files have them as text, which templates would quote again.
+                # OpenAI's files have the arguments as JSON text, which a template would
+                # quote a second time.
                 subject = f"`arguments` of {name}"
                 used["arguments"] = _parse_json(used.get("arguments"), subject) or {}
             case _:

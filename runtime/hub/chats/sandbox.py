@@ -1,11 +1,13 @@
-"""The process in which a chat template runs, and in which its answers are located.
+"""Runs a chat template in a process of its own, and locates the answers in its text.
 
-Jinja's sandbox keeps a template from Python's objects, but not from `"x" * 10**12` or
-from endless loops. The operating system limits those, hence a process of its own. It
-imports nothing of Diamond, so that it starts at once.
+A chat template is a Jinja program that comes with a model, and turns a conversation
+into text. Jinja's sandbox keeps a template away from Python's objects, but not from
+`"x" * 10**12` or from endless loops. Only the operating system can limit those, so
+`template.py` starts this file as a process. It imports nothing of Diamond, so that it
+starts at once.
 
-The first line of input has the arguments of `Renderer`, and each further one a list of
-calls. Each call is answered by a line `[result, error]`. All lines are JSON.
+The first line of input has the arguments of `Renderer`, and each further line has a
+list of calls. Each call is answered by a line `[result, error]`. All lines are JSON.
 """
 
 import contextlib
@@ -22,12 +24,14 @@ from typing import Any, NoReturn
 
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-MAX_SECONDS = 10  # of processor time, for one conversation
+MAX_SECONDS = 10  # One conversation may take this much processor time.
 MAX_BYTES = 2**30
 MAX_CHARACTERS = 2**22
-# Llama 3's own default. With today's date, a run could not resume tomorrow.
+# Some templates write today's date, with which a run could not resume tomorrow. They
+# get this date instead, which is the default in Llama 3's template.
 DATE = datetime.datetime(2024, 7, 26)
-MARK = f"M{os.urandom(12).hex()}"  # occurs in no conversation
+MARK = f"M{os.urandom(12).hex()}"  # This text occurs in no conversation.
+# Some templates mark the answers themselves, with blocks `{% generation %}`.
 GENERATION_TAG = re.compile(r"(\{%[-+]?)\s*(end)?generation\s*(?=[-+]?%\})")
 
 
@@ -41,7 +45,7 @@ def _to_json(value: Any, ensure_ascii: bool = False, **options: Any) -> str:
 
 @functools.cache
 def _compile(source: str, mark: str) -> Any:
-    """Compiles the dialect of `transformers`, with `mark` around each `generation`."""
+    """Compiles a template as `transformers` does, with `mark` around marked answers."""
     jinja = ImmutableSandboxedEnvironment(
         trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"]
     )
@@ -51,12 +55,13 @@ def _compile(source: str, mark: str) -> Any:
     template = jinja.from_string(
         GENERATION_TAG.sub(lambda m: m[1] + tags[m[2]], source)
     )
-    template.globals = dict(template.globals)  # Each call copies them, a chain slowly.
+    # Each rendering copies the globals, which is slow for Jinja's own `ChainMap`.
+    template.globals = dict(template.globals)
     return template
 
 
 class Renderer:
-    """Renders conversations.
+    """Turns conversations into text, and finds the assistant's answers in that text.
 
     Args:
         sources: The template for conversations without tools, and that for the others.
@@ -74,17 +79,21 @@ class Renderer:
         self.ending = re.compile(rf"\s*({tokens})({eos})?|")
 
     def render(self, turns: Any, tools: Any, asks: bool = False, mark: str = "") -> str:
-        """Returns the text of a conversation, which `asks` for an answer or not."""
+        """Returns a conversation's text. If `asks`, it ends by prompting an answer."""
         text: str = _compile(self.sources[bool(tools)], mark).render(
             self.variables, messages=turns, tools=tools, add_generation_prompt=asks
         )
         if len(text) > MAX_CHARACTERS:
             _refuse(f"it writes more than {MAX_CHARACTERS:,} characters")
-        text.encode()  # A template can spell half a surrogate pair.
+        text.encode()  # This raises an error if the text is not valid Unicode.
         return text
 
     def locate(self, turns: Any, tools: Any, answers: list[int]) -> tuple[str, Any]:
-        """Returns the text, and where in it each turn of `answers` starts and stops."""
+        """Returns the text, and where in it each message of `answers` starts and stops.
+
+        The template's own marks are used if it has any, and all answers are to be
+        learned.
+        """
         text, bounds = self.render(turns, tools), [0]
         num_answers = sum(turn["role"] == "assistant" for turn in turns)
         if self.has_marks and len(answers) == num_answers:
@@ -100,7 +109,8 @@ class Renderer:
                 )
         spans = list(zip(bounds[1::2], bounds[2::2], strict=True))
         for call in (x for i in answers for x in turns[i].get("tool_calls", ())):
-            # An answer may mention the tool, so its name in the text proves nothing.
+            # The template must write each tool call. An answer may also mention the
+            # tool, so the call is rendered once more with `MARK` as its name.
             used = call.get("function", call)
             name, used["name"] = used["name"], MARK
             is_written = MARK in self.render(turns, tools)
@@ -112,15 +122,22 @@ class Renderer:
     def _locate_answer(
         self, turns: Any, tools: Any, index: int, text: str
     ) -> tuple[int, int]:
-        """Compares renderings. A search could be misled by what a message quotes."""
+        """Returns where message `index` starts and stops in `text`, or -1 as the stop.
+
+        The text is compared with renderings of changed conversations. A search for the
+        answer's words could be misled by another message that quotes them.
+        """
         prompt = self.render(turns[:index], tools, True) if index else MARK
         start = len(prompt) if text.startswith(prompt) else -1
-        # The results of tools may need their call, so it is not replaced if possible.
+        # A template may need a tool call to write the tool's result, so a message with
+        # calls is located without replacing it, if possible.
         if start >= 0 and "tool_calls" in turns[index]:
             head = self.render(turns[: index + 1], tools).rstrip()
             if text.startswith(head):
                 return start, len(head)
-        # Qwen 3 and Mistral write a turn differently once others follow it.
+        # The templates of Qwen 3 and Mistral write a message differently once others
+        # follow it. So the whole conversation is rendered, with a mark in place of this
+        # answer.
         probe = [*turns]
         probe[index] = {"role": "assistant", "content": MARK}
         before, mark, after = self.render(probe, tools).partition(MARK)
@@ -132,12 +149,14 @@ class Renderer:
 
 def serve() -> None:
     """Answers calls until the input ends."""
-    with contextlib.suppress(ValueError, OSError):  # macOS, or a lower limit
+    # macOS refuses this limit, and so does a system that already has a lower one.
+    with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_AS, (MAX_BYTES, MAX_BYTES))
     renderer = Renderer(*json.loads(input()))
     for line in sys.stdin:
         for method, *arguments in json.loads(line):
-            # Its signal ends the process even amid one long operation.
+            # The timer's signal ends the process, even in the middle of one long
+            # operation.
             signal.setitimer(signal.ITIMER_PROF, MAX_SECONDS)
             try:
                 reply = [getattr(renderer, method)(*arguments), None]

@@ -1,6 +1,7 @@
-"""A model's chat template, which turns a conversation into the text that it reads.
+"""Applies a model's chat template, which turns a conversation into the model's input.
 
-A template is code from a downloaded folder, so it runs in `sandbox.py`.
+A template is a Jinja program from a downloaded folder, and so is not trusted. This
+module finds it among the model's files, and runs it in the process of `sandbox.py`.
 """
 
 import contextlib
@@ -19,7 +20,8 @@ TEMPLATE = "chat_template.jinja"
 FOR_TOOLS = "additional_chat_templates/tool_use.jinja"
 SETTINGS = "chat_template.json", "special_tokens_map.json", "tokenizer_config.json"
 FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
-# For a model that has never chatted, and so knows no tokens for roles.
+# `template = plain` selects this template. It suits a model that was never trained on
+# conversations, and so has no special tokens for roles.
 PLAIN = b"""{{ bos_token }}{% for m in messages %}{{ m.role | capitalize }}:
 {{ m.content }}{{ eos_token if m.role == 'assistant' }}
 {% endfor %}{{ 'Assistant:\n' if add_generation_prompt }}"""

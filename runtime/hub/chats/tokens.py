@@ -1,7 +1,10 @@
-"""Tokenizes conversations into the cache, a few at a time.
+"""Tokenizes conversations a few at a time, and keeps the tokens in a cache on disk.
 
-`<key>.chats` has all tokens as int32, with `~token` for those that are learned.
-`<key>.json` has their digest, each conversation's length, and the notes for the user.
+The cache has two files, whose key is a digest of the data, the template, the tokenizer
+and the length of a row. `<key>.chats` has all tokens as int32. A token of an answer,
+which the model should learn to predict, is stored as `~token`, and so is negative.
+`<key>.json` has the first file's digest, each conversation's length, and the warnings
+for the user, which a later run repeats.
 """
 
 import bisect
@@ -42,7 +45,7 @@ WARNINGS = {
 
 
 class ChatEncoder:
-    """Gives a conversation at most `context` tokens, by the files of a model."""
+    """Turns a conversation into at most `context` tokens, using a model's files."""
 
     def __init__(self, model_files: Mapping[str, bytes], context: int) -> None:
         # `tokenizers` raises plain `Exception`.
@@ -60,7 +63,7 @@ class ChatEncoder:
         self.digest = make_cache_key(definition.encode())
 
     def encode(self, chats: Sequence[Chat]) -> Iterator[tuple[Any, list[str]]]:
-        """Yields the tokens of each conversation, and its keys of `WARNINGS`."""
+        """Yields each conversation's tokens, and the keys of `WARNINGS` that apply."""
         calls = [("locate", chat.turns, chat.tools, chat.answers) for chat in chats]
         replies = self._template.call(calls)
         for chat, (result, error) in zip(chats, replies, strict=True):
@@ -94,7 +97,10 @@ class ChatEncoder:
 
 
 class ChatTokens:
-    """The conversations of some files. Only their `lengths` are in memory."""
+    """The tokenized conversations of some files, which are read from the cache.
+
+    The cache is written on first use. Only the conversations' `lengths` stay in memory.
+    """
 
     def __init__(
         self, paths: Sequence[Path], encoder: ChatEncoder, root: Path, log: LogFn
@@ -128,7 +134,10 @@ class ChatTokens:
 
 
 def _is_written(content: str, text: str) -> bool:
-    """Llama 3.1 writes the result of a tool as a JSON string."""
+    """Returns whether a message occurs in the text, either as it is or quoted.
+
+    Llama 3.1's template writes the result of a tool as a JSON string.
+    """
     return content in text or json.dumps(content, ensure_ascii=False)[1:-1] in text
 
 
@@ -138,7 +147,8 @@ def _digest_file(path: Path) -> str:
 
 
 def _read_index(path: Path) -> Any:
-    with contextlib.suppress(OSError, ValueError, TypeError):  # missing or corrupt
+    """Returns a cache's digest, lengths and notes, or None unless it is intact."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
         text = files.read_regular(path.parent, f"{path.stem}.json", 2**32)
         digest, lengths, _ = index = json.loads(text)
         if 4 * sum(lengths) == path.lstat().st_size and digest == _digest_file(path):
@@ -149,6 +159,7 @@ def _read_index(path: Path) -> Any:
 def _write_cache(
     paths: Sequence[Path], encoder: ChatEncoder, path: Path, log: LogFn
 ) -> Any:
+    """Tokenizes the files into the cache, and returns its digest, lengths and notes."""
     chats, lengths = itertools.chain.from_iterable(map(read_chats, paths)), []
     warnings: dict[str, list[Any]] = {}
     unread: set[str] = set()

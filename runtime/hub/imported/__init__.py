@@ -1,7 +1,12 @@
-"""The folder that `diamondc import` writes, from which a model trains without PyTorch.
+"""Writes and opens the folder of `diamondc import`, which trains without PyTorch.
 
-To write one, `library_models.py` loads a model with `transformers` or timm, and
-`importing.py` traces it and checks the graph against the original. To train from one,
-start with `open.py`, which checks the folder and returns the factory of `model.py`.
+The folder holds a model's graph of operators, its weights, and a description of the
+inputs that it takes. To write one, `library_models.py` loads a model with
+`transformers` or timm. `importing.py` then traces it, and checks the graph against the
+original.
+
+To train from one, `open.py` checks the folder and returns the model of `model.py`.
 `folder.py` reads the folder's files, which may come from anywhere and are not trusted.
+Start reading at `importing.py` for the first direction, and at `open.py` for the
+second.
 """

@@ -1,4 +1,10 @@
-"""Reads an imported model's folder, or what a run has kept of it. It is untrusted."""
+"""Reads the folder that `diamondc import` has written, or a run's copy of that folder.
+
+The folder's `preprocessing.json` says which inputs the model takes, and this module
+adapts the settings of the data to them. It also computes the digest by which a site's
+policy can allow one particular model. The folder may come from anywhere, so every size
+and value in it is checked.
+"""
 
 import functools
 import hashlib
@@ -18,21 +24,33 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-Listing = Mapping[str, tuple[int, str]]  # each file's size and SHA-256
+# A listing maps the name of each file to its size and its SHA-256.
+Listing = Mapping[str, tuple[int, str]]
 _FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
 _SIDES = range(1, 8192 + 1)
 
 
 class ModelFolder(NamedTuple):
-    """A folder, and what its `preprocessing.json` says of the graph."""
+    """An imported model's folder, and what its `preprocessing.json` says of the model.
+
+    Attributes:
+        path: The folder.
+        library: The model's origin, which is "transformers" or "timm".
+        task: Either "classification", or "language" for predicting the next token.
+        classes: The number of outputs, or the size of the vocabulary.
+        new: The names of the tensors that the import has initialized at random.
+        length: The number of tokens in an example, if the model takes text.
+        framing: The resizing and cropping of images, if the model takes those. The
+            graph normalizes their values itself.
+    """
 
     path: Path
     library: str
     task: str
-    classes: int  # outputs, or the size of the vocabulary
-    new: tuple[str, ...]  # the tensors that the import drew at random
-    length: int = 0  # tokens in an example, if it takes texts
-    framing: Framing | None = None  # if it takes images, which it normalizes itself
+    classes: int
+    new: tuple[str, ...]
+    length: int = 0
+    framing: Framing | None = None
 
     def read_files(self, names: Iterable[str]) -> dict[str, bytes]:
         """Returns those of the files that the model has."""
@@ -52,7 +70,11 @@ class ModelFolder(NamedTuple):
 def find_folder(
     model: object, root: Path, *, is_run: bool = False
 ) -> ModelFolder | None:
-    """Opens an imported model's folder, beside a scheme or in a run. Else None."""
+    """Opens the folder of an imported model, and returns None for any other model.
+
+    `root` is the directory of the scheme. If `is_run`, it is a run's directory instead,
+    and the copy that the run has kept is opened.
+    """
     if not isinstance(model, imported.Imported):
         return None
     if not is_run and (problem := find_import_problem(root, model.folder)):
@@ -102,13 +124,14 @@ def _parse_framing(image: Any, library: str) -> Framing:
 
 
 def _check(kind: type, value: Any, allowed: Container[Any]) -> Any:
+    """Returns `value`, or raises an error unless it is a `kind` among `allowed`."""
     if check_type(kind, value) not in allowed:
         raise ValueError(f"{value!a:.60} is not in {allowed}")
     return value
 
 
 def choose_framing(config: Images, folder: ModelFolder | None) -> Framing:
-    """Returns the framing of an imported model, or else the scheme's."""
+    """Returns how to resize and crop images, for an imported model or any other."""
     if folder is None:
         return Framing(tuple(config.size))
     folder.check_source("images")
@@ -120,7 +143,9 @@ def choose_framing(config: Images, folder: ModelFolder | None) -> Framing:
 
 
 def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
-    """Gives text or images the tokenizer, length and framing of an imported model.
+    """Adapts the settings of text or images to an imported model, if there is one.
+
+    Text gets the model's tokenizer and length, and images get its size and cropping.
 
     Raises:
         DataError: If the model takes another kind of data.
@@ -138,7 +163,11 @@ def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
 
 
 def list_model_files(root: Path, folder: str = ".") -> Listing:
-    """Describes the files that Diamond uses. Raises `DataError` if one is unsafe."""
+    """Returns the size and digest of each file that Diamond uses of a model's folder.
+
+    Raises:
+        DataError: If a file is too large, or is a link that leads outside `root`.
+    """
     if problem := find_import_problem(root, folder):
         raise DataError(": ".join(problem))
     listing = {}
@@ -149,13 +178,14 @@ def list_model_files(root: Path, folder: str = ".") -> Listing:
         path = find_file(root, str(Path(folder, name)))
         if (status := path.stat()).st_size > most:
             raise DataError(f"{path} exceeds the limit of {most:,} bytes")
-        # A small file can be hashed and rewritten within one tick of its clock.
+        # The cache recognizes a file by its inode and time. A small file can be hashed
+        # and rewritten within one tick of the clock, so it bypasses the cache.
         digest = _digest_file if status.st_size > 2**26 else _digest_file.__wrapped__
         listing[name] = status.st_size, digest(path, status.st_ino, status.st_ctime_ns)
     return listing
 
 
-@functools.lru_cache  # Each session and each policy asks again.
+@functools.lru_cache  # A run asks for the same digest several times.
 def _digest_file(path: Path, *version: int) -> str:
     with as_data_error(f"{path} cannot be read"), path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

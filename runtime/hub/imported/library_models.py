@@ -50,6 +50,7 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
 
 
 def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    """Returns a timm model, its task, the names of its new tensors, and its `Feed`."""
     import timm
 
     name, size = f"local-dir:{folder}", sizes.get("size")
@@ -80,6 +81,7 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
 
 def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    """Like `_load_timm`, for a model of `transformers`."""
     import transformers as hf
 
     hf.logging.set_verbosity_error()
@@ -108,7 +110,8 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         log(as_warning(f"the folder has no weights that fit {format_names(lost)}"))
     for name, layer in model.named_modules():
         if getattr(layer, "out_features", 0) == classes and not name.startswith(body):
-            layer.reset_parameters()  # An old head of this size had other classes.
+            # A saved head of the same size was trained for other classes.
+            layer.reset_parameters()
             new |= dict(layer.named_parameters(name)).keys()
     if has_images:
         processor = hf.AutoImageProcessor.from_pretrained(folder, **LOCAL)
@@ -126,6 +129,7 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
 
 def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> Feed:
+    """Returns the feed of a text model that takes `length` tokens, by default 128."""
     config = model.config.get_text_config()
     # If the tokenizer's files are missing, `transformers` makes up a tokenizer that has
     # only special tokens.
@@ -172,7 +176,8 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
     resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]
-    if share := getattr(processor, "crop_pct", None):  # ConvNeXt's rule
+    # ConvNeXt's processor crops only images below 384 pixels.
+    if share := getattr(processor, "crop_pct", None):
         resize = int(resize / share) if resize < 384 else [resize, resize]
     elif model.config.model_type == "levit" and isinstance(resize, int):
         resize = resize * 256 // 224
@@ -184,6 +189,8 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
 
 
 def _feed_images(model: Callable[[Any], Any], image: dict[str, Any]) -> Feed:
+    """Returns the feed of a model that takes normalized images, channels first."""
+
     def call(x: Any) -> Any:
         x = (x - torch.tensor(image["mean"])) / torch.tensor(image["std"])
         return model(x.permute(0, 3, 1, 2).contiguous())

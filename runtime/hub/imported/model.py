@@ -32,7 +32,7 @@ class ImportedModel(StoredModel):
 
     folder: str
     listing: Listing
-    files: Mapping[str, bytes]  # all but the weights
+    files: Mapping[str, bytes]
     graph_model: GraphModel
     about: ModelFolder
 

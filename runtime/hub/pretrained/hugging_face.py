@@ -36,16 +36,18 @@ from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.lazy import LazyTensor
 from diamond.runtime.weights.safetensors import Tensors, write_tensors
 
-# Redundant tensors in some checkpoints: causal masks and rotary frequencies.
+# Some checkpoints have redundant tensors: causal masks and rotary frequencies.
 IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
 HEAD = "lm_head.weight"
-COMPARED_ROWS = 1024  # at a time, which bounds the memory for a large vocabulary
+# Matrices are compared this many rows at a time, which bounds the memory.
+COMPARED_ROWS = 1024
 ADAPTER_FILE, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
 # `transformers` requires the key `format`. The key `writer` distinguishes Diamond's own
 # exports from other weights.
 METADATA = {"format": "pt", "writer": "diamondc export"}
 CODE_KEYS = ("auto_map", "custom_pipelines", "transformers_weights")
-FILES_KEY = "files"  # in the metadata: the checksums of the export's other files
+# Under this key, the metadata has the checksums of the export's other files.
+FILES_KEY = "files"
 
 
 def from_hugging_face(
@@ -57,7 +59,7 @@ def from_hugging_face(
         model: Architecture of the model to initialize.
         directory: Checkpoint directory, whose `config.json` must agree with `model`.
         tensors: Tensors of the checkpoint, by Hugging Face name.
-        rules: Those of the format in which the run began.
+        rules: The rules of the format in which the run began.
 
     Raises:
         ValueError: If the architectures differ, a tensor is missing, unexpected or of

@@ -54,7 +54,7 @@ ALLOWED_FILES = (
 TEMPLATE_DIR = "additional_chat_templates"
 TEMPLATE_FILE = re.compile(rf"{TEMPLATE_DIR}/[^/\\\0]+\.jinja")
 ORIGIN_KEY = "pretrained_origin"
-DIGEST_VALUES = 64  # from the start of each tensor
+DIGEST_VALUES = 64  # A digest covers this many values from the start of each tensor.
 
 
 def describe_pretrained(
@@ -117,7 +117,8 @@ def encode_files(
 
     Args:
         scheme: Training configuration.
-        options: Where the files are read. Their `log` is warned of another tokenizer.
+        options: The directory of the files, and the `log` that is warned if the data
+            has another tokenizer.
         tokenizer: Contents of the training data's `tokenizer.json`, if it has one.
 
     Returns:

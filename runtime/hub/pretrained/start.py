@@ -93,8 +93,8 @@ def start_from_weights(
     Args:
         task: Task with random initialization.
         scheme: Training configuration that the task was built from.
-        options: Where the weights are read. Their `log` is told which layers are not
-            loaded.
+        options: The directory of the weights, and the `log` that is told which layers
+            are not loaded.
         spare: Names of stored tensors to ignore.
         initial: Initial values for the parameters that are not loaded, for a model that
             has no initializers.

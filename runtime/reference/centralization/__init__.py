@@ -1,1 +1,7 @@
-"""NumPy references for communication patterns: all-reduce, server and gossip."""
+"""Simulates the patterns of communication: all-reduce, parameter server and gossip.
+
+Start reading at `registry.py`, which selects the module for a pattern. `gossip.py`
+takes its graphs from `topologies.py`. `adasum.py`, `majority.py` and `robust.py`
+replace the mean of an all-reduce with another reduction, and `masked.py` quantizes it
+for secure aggregation. Each module's docstring states its equations.
+"""

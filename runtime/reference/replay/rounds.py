@@ -1,6 +1,6 @@
-"""Replays a round-based island run with the reference engine.
+"""Replays with the reference engine a run of actors that average in rounds.
 
-An island is a process that holds one rank of the outermost replica axis. Islands can be
+An actor is a process that holds one rank of the outermost replica axis. Actors can be
 late, fail or join, so the result of a run depends on the round coordinator's decisions.
 `diamondc replay` reads them from the event log and recomputes the run here:
 
@@ -158,7 +158,7 @@ class RoundsReplay:
         rules = [rule for axis in engine.axes for rule in axis.rules]
         has_delays = any(isinstance(rule, VERSIONED_RULES) for rule in rules)
         if state.variables and engine.axes[0].is_loose and not has_delays:
-            # These islands compute their gradient before the group is decided, so
+            # These actors compute their gradient before the group is decided, so
             # dropout depends on their rank in the full mesh.
             shards = list(map(add_example_indices, shards, group))
         batch = {name: np.concatenate([s[name] for s in shards]) for name in shards[0]}

@@ -1,6 +1,6 @@
-"""Replays a parameter-server island run with the reference engine.
+"""Replays with the reference engine a run of actors that share a parameter server.
 
-N worker processes (islands) pull parameters and push gradients in real time. The event
+N worker processes (actors) pull parameters and push gradients in real time. The event
 log records which versions each one read, so `diamondc replay` can recompute the run
 here. The log format calls ranks "places" and the ids of batch shards "lots".
 

@@ -9,7 +9,7 @@ m and g are corrected for their bias. `scale` is sqrt(max(1, outputs / inputs)),
 
 The arguments, the state and, up to rounding, the updates are those of
 `optax.contrib.muon`. Here matrices of one shape are orthogonalized together. If they
-are sharded, so is m, and `whole_matrices.py` states what is sent.
+are sharded, so is m, and `compiler/parallelism/whole_matrices.py` states what is sent.
 
 References: K. Jordan et al., "Muon: an optimizer for hidden layers in neural networks",
 2024; J. Liu et al., "Muon is scalable for LLM training", arXiv 2502.16982, 2025, for

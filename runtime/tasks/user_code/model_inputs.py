@@ -1,4 +1,8 @@
-"""Records which parts of a batch a loss passes to the model, so `predict` can too."""
+"""Records which parts of a batch a loss passes to the model, so `predict` can too.
+
+A user's loss may call the model with several arrays, in any structure. The run stores
+that structure as JSON, with the name of a batch's array at each leaf.
+"""
 
 from typing import Any
 

@@ -1,8 +1,9 @@
 """Checks that the random numbers of a user's model do not depend on the mesh.
 
-An example key goes by the leading dim of what it samples (see `example_keys.py`). One
-shape cannot tell `[examples * tokens]` from a width that the examples happen to divide,
-so the training loss is traced for two numbers of examples, and the shapes are compared.
+An example key goes by the leading dim of what it samples (see
+`models/example_keys.py`). One shape cannot tell `[examples * tokens]` from a width that
+the examples happen to divide, so the training loss is traced for two numbers of
+examples, and the shapes are compared.
 """
 
 import math

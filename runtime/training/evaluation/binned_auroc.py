@@ -1,4 +1,10 @@
-"""`auroc` over private sites, each of which counts its examples in bins of scores."""
+"""Computes the area under the ROC curve over sites that cannot share their examples.
+
+The area depends on the order of all examples' scores, which no single *site*, or holder
+of data, knows. So each site sends histograms of its scores, one for the positive and
+one for the negative examples. Their sums give the area, and a bound on the error that
+the bins cause. `bins.py` makes sure that no count is small enough to reveal an example.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -16,7 +22,8 @@ from diamond.runtime.training.evaluation.bins import (
     count_by_label,
 )
 
-# Of log odds. They are finest near 0, and still part a chance of 1e-10 from 1e-11.
+# These are the edges of the bins, in log odds. The bins are finest near 0, and still
+# separate a probability of 1e-10 from one of 1e-11.
 _EDGES = np.sinh(np.linspace(-4, 4, NUM_SCORE_BINS - 1))
 
 
@@ -29,7 +36,11 @@ class BinnedAuroc(NamedTuple):
 
     @property
     def layout(self) -> tuple[str, tuple[int, ...]]:
-        """That of the counts, for each curve. Two classes have the same one."""
+        """The dtype and the shape of the counts, whose first dim is the ROC curve.
+
+        Each output has a curve. The two curves of two classes have the same area, so
+        only one is counted.
+        """
         is_pair = isinstance(self.loss, CrossEntropy) and self.num_outputs == 2
         return "uint32", (1 if is_pair else self.num_outputs, 2, 2, NUM_SCORE_BINS)
 
@@ -37,7 +48,7 @@ class BinnedAuroc(NamedTuple):
         """Returns `[examples, outputs]` of 1 or 0, and -1 for an ignored example.
 
         Raises:
-            DataError: If a count would stand on too few examples.
+            DataError: If a class has some examples, but fewer than `min_rows`.
         """
         shape = len(targets), self.num_outputs
         if isinstance(self.loss, BinaryCrossEntropy):
@@ -56,7 +67,8 @@ class BinnedAuroc(NamedTuple):
         """Returns the counts that leave the site."""
         labels, (dtype, shape) = self.mark_targets(targets), self.layout
         scores = logits.reshape(labels.shape).astype(np.float64)
-        if isinstance(self.loss, CrossEntropy):  # each class against all others
+        # Each class is scored by its log odds against all other classes.
+        if isinstance(self.loss, CrossEntropy):
             scores -= np.logaddexp.reduce(scores, axis=1, keepdims=True)
             with np.errstate(divide="ignore"):
                 scores -= np.log(-np.expm1(scores))
@@ -69,7 +81,10 @@ class BinnedAuroc(NamedTuple):
 
 
 def report_auroc(by_site: Sequence[Array]) -> dict[str, float]:
-    """Returns the mean area of the curves that have both labels, with its bound."""
+    """Returns the mean area under the curves, and a bound on its error.
+
+    A curve is left out unless it has both positive and negative examples.
+    """
     curves = np.array(by_site, np.float64).sum(axis=0) if by_site else ()
     areas = [bound_auroc(counts) for counts in curves if counts.sum(-1).all()]
     if not areas:

@@ -1,4 +1,4 @@
-"""Best-checkpoint selection and early stopping.
+"""Selects a run's best checkpoint, and decides when the run stops early.
 
 These implement the training options `keep = best(...)` and `stop = patience(...)`. Both
 are pure functions of the evaluation history in the metrics log, so they need no
@@ -53,7 +53,7 @@ def _score(metrics: LoggedMetrics, criterion: Best | Patience) -> float:
 
 
 class Plateau:
-    """Counts the evaluations since the best one, so that a new one costs little.
+    """Counts the evaluations since the best one, without going through all again.
 
     Attributes:
         length: The number of evaluations that have the metric and follow the best.

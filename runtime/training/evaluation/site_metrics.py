@@ -1,4 +1,4 @@
-"""Per-site evaluation for federated training.
+"""Evaluates the model of a federated run, both overall and at each site.
 
 A site is a replica with its own examples, such as one hospital. An average can hide a
 site on which the model does badly, so metrics are reported both overall and per site.
@@ -36,11 +36,13 @@ class Sums(NamedTuple):
 
     totals: Metrics
     num_examples: int
-    bins: Sequence[Any] = ()  # the counts of `BinnedAuroc`, if it is used
+    bins: Sequence[Any] = ()  # These are the counts of `BinnedAuroc`, if it is used.
 
 
+# A model whose step reads all rows has no batch size, and is evaluated in such chunks.
 ROWS_WITHOUT_BATCH = 4096
-MeasureFn = Callable[[Any, Batch, Integers], Sums]  # `(params, examples, rows)`
+# A `MeasureFn` maps the parameters, the examples and one site's rows to its sums.
+MeasureFn = Callable[[Any, Batch, Integers], Sums]
 
 
 def evaluate_by_site(
@@ -48,14 +50,15 @@ def evaluate_by_site(
     data: Dataset,
     task: Task,
 ) -> Evaluation:
-    """Evaluates held-out examples that this process has all of.
+    """Evaluates the held-out examples, if this process can read those of all sites.
 
-    There are no metrics by site without sites, or for a joint (e.g. contrastive) loss,
-    which couples the examples of a batch.
+    The result has no metrics by site if the data has no sites, or if the loss couples
+    the examples of a batch, as a contrastive loss does.
 
     Args:
-        evaluate_parts: Returns the metrics of all, and then of each list of rows.
-        data: Tells the rows of each site.
+        evaluate_parts: A function that takes lists of rows. It returns the metrics of
+            all examples, followed by those of each list.
+        data: The dataset, which knows the rows of each site.
         task: The model with its loss and metrics.
     """
     site_rows: Sequence[Integers] = ()
@@ -71,10 +74,13 @@ def evaluate_by_site(
 def open_private_sites(
     program: Program, data: Dataset, peers: Peers
 ) -> Callable[[Any, Batch], Evaluation] | None:
-    """Returns an evaluation of `(params, examples)` by sums, if the data needs one.
+    """Returns a function that evaluates sites which cannot share their examples.
+
+    The function takes the parameters and the local examples, and sends only sums to the
+    other processes. The result is None if the data needs no such care.
 
     Raises:
-        InvalidSchemeError: As for `choose_bins`.
+        InvalidSchemeError: If a metric needs the examples of all sites in one place.
     """
     if not (isinstance(data, SiteDataset) and data.evaluates_by_site):
         return None
@@ -83,7 +89,7 @@ def open_private_sites(
 
 
 def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
-    """Returns how private sites count for `auroc`, or None if sums are all they need.
+    """Returns the histograms that sites need for `auroc`, or None if sums suffice.
 
     Raises:
         InvalidSchemeError: If a metric needs the examples of all sites in one place.

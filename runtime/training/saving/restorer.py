@@ -1,7 +1,9 @@
 """Gives the training loop its state: a new one, or that of a checkpoint.
 
-A checkpoint must be compatible with the current run. It is converted if the mesh or the
-settings have changed, which may also change what its numbers so far mean.
+A checkpoint must be compatible with the current run. It is converted if the mesh of
+devices or the settings have changed. Such a change can also affect the run's history:
+with another batch size, the steps so far amount to another number of epochs, and with
+another loss, the earlier evaluations cannot be compared with the later ones.
 """
 
 import dataclasses
@@ -27,7 +29,7 @@ from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
-# Arguments of `data` that leave the held-out examples as they are.
+# These arguments of `data` leave the held-out examples as they are.
 _TRAINING_ARGUMENTS = ("batch", "augment")
 
 
@@ -38,7 +40,7 @@ class Restorer:
     Attributes:
         engine: Creates the initial state.
         schedule: The run's seed and length, and the changes that it accepts on resume.
-        store: Has the checkpoints, and the description of this run.
+        store: The run's checkpoints, and its description.
         progress: Receives notes for the user.
         batch_size: Examples per step.
         skipped: Batches skipped after rollbacks. Saved with every checkpoint.
@@ -54,7 +56,8 @@ class Restorer:
     skipped: SkippedBatches = field(default_factory=SkippedBatches)
     resumed_step: int | None = None
     restarts_comparison: bool = False
-    # How many more examples the steps so far had than at the present batch size.
+    # The steps so far had this many more examples than they would at the present batch
+    # size.
     _extra_examples: int = 0
 
     def restore_or_init(self) -> tuple[Any, list[str]]:
@@ -90,7 +93,7 @@ class Restorer:
         return self.store.checkpoints.restore(step, self._abstract_state)
 
     def make_meta(self, step: int) -> Meta:
-        """Returns the position from which a later run can resume at `step`."""
+        """Returns the position in the data at `step`, for a checkpoint to store."""
         examples = {"examples": step * self.batch_size + self._extra_examples}
         return self.skipped.to_meta() | examples
 
@@ -109,7 +112,8 @@ class Restorer:
     def find_saved_best(self, controller: RunController) -> int | None:
         """Returns the step that `export` will use, if this process has saved none."""
         keep, saved = self.schedule.keep, self._saved_meta
-        if "scheme" in saved:  # Inference goes by the `keep` of the latest checkpoint.
+        # `predict` and `export` follow the `keep` of the latest checkpoint.
+        if "scheme" in saved:
             keep = read_saved_scheme(saved, self.store.run.path).train.keep
         if keep != self.schedule.keep:
             self.progress.note(
@@ -198,12 +202,18 @@ class Restorer:
         }
         del initial_state  # Two full states may not fit in device memory.
         state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
-        # Those parts derive from the initial parameters, and would pull the model back.
+        # The parts that were reset derive from the initial parameters, and would pull
+        # the model back towards them. So they are started again from the restored ones.
         return self.engine.reset_exchanges(state, paths) if paths else state
 
 
 def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
-    """Refuses a timing that would apply a stored message twice, or not at all."""
+    """Refuses a change of `local` that would apply a message twice, or not at all.
+
+    With a `delay`, replicas apply an average some steps after they have sent it. The
+    checkpoint holds the messages that are still in flight, and the new settings must
+    expect the same ones.
+    """
     rules = {block.axis: block.consistency for block in old.replicas}
     for block in new.replicas:
         pair = rules.get(block.axis), block.consistency
@@ -219,14 +229,18 @@ def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
 
 
 def _list_in_flight(rule: Local, step: int) -> tuple[tuple[int, int], ...]:
-    """Returns when each message in flight after `step` steps left, and its fragment."""
+    """Lists the messages that are in flight after `step` steps.
+
+    Each is given by the step at which it left, and the fragment of the model that it
+    has.
+    """
     gap = rule.every // rule.fragments
     recent = range(max(step - rule.delay, 0) + 1, step + 1)
     return tuple((n, n // gap % rule.fragments) for n in recent if n % gap == 0)
 
 
 def measures_differently(saved: Meta, current: Meta, run_dir: Path) -> bool:
-    """Returns whether the held-out loss or data of two descriptions of a run differ."""
+    """Returns whether a run's loss or held-out data has changed since a checkpoint."""
 
     def describe(meta: Meta) -> tuple[object, ...]:
         fields = meta.get("fields", {})
@@ -241,14 +255,17 @@ def measures_differently(saved: Meta, current: Meta, run_dir: Path) -> bool:
 def count_examples(
     saved: Meta, current: Meta, run_dir: Path, step: int, batch_size: int
 ) -> int:
-    """Returns how many of today's examples the steps up to a checkpoint amount to.
+    """Returns the number of examples that a run has trained on up to a checkpoint.
+
+    If the length of a text example has changed, the tokens are converted to examples of
+    the present length.
 
     Args:
         saved: The metadata of the checkpoint.
         current: The description of the run that resumes.
-        run_dir: Named in errors.
-        step: That of the checkpoint.
-        batch_size: Today's.
+        run_dir: The run's directory, which errors name.
+        step: The step of the checkpoint.
+        batch_size: The present number of examples in a step.
     """
     num_examples = saved.get("examples")
     if saved.get("fields") == current.get("fields"):
@@ -265,6 +282,7 @@ def _read_scheme(meta: Meta, run_dir: Path) -> Scheme:
 
 
 def _read_arguments(data: object) -> dict[str, object]:
+    """Returns the arguments of a `data` block that affect the held-out examples."""
     assert dataclasses.is_dataclass(data)
     names = (field.name for field in dataclasses.fields(data))
     return {n: getattr(data, n) for n in names if n not in _TRAINING_ARGUMENTS}

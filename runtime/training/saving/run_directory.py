@@ -33,8 +33,8 @@ _EARLY_FILES = (
     EVENTS_FILE,
     SENT_RECORD_FILE,
 )
-# Not the user's either: a claim, and the names under which NFS and FUSE keep a deleted
-# file while it is open.
+# Files with these prefixes are not the user's either. One is the claim of a lock, and
+# the others are names under which NFS and FUSE keep a deleted file while it is open.
 _TRANSIENT_PREFIXES = (files.CLAIM_SUFFIX, ".nfs", ".fuse_hidden")
 
 
@@ -84,7 +84,8 @@ def open_run(
             return lock_text if home.is_shared else ""
 
         lock_text = home.on_each_disk(peers).run_on_first(claim)
-        # Only now: a lookup before rank 0 has created the directory would hide it.
+        # The path is looked up only now. A network file system would remember it as
+        # missing if a rank had looked before rank 0 created it.
         refresh(path)
         path = path.resolve()
         if peers.num_processes > 1 and home.is_shared:

@@ -1,6 +1,6 @@
-"""Recovers and saves the states of a run, on a mesh, under actors or at a site.
+"""Recovers and saves the states of a run, for every engine.
 
-`CheckpointStore` handles the files. This module adds the policy: a checkpoint must be
+`CheckpointStore` handles the files. This module adds the rules: a checkpoint must be
 finite and of this run, and the checksums and preprocessing of its data go with it.
 
 Training waits only for the copy to the host. A thread then writes that copy, and the
@@ -31,10 +31,11 @@ from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-if TYPE_CHECKING:  # The loop needs no models.
+# Importing a session would load the models, which the loop does not need.
+if TYPE_CHECKING:
     from diamond.runtime.training.session import Session
 
-# For the commands that have no flag to accept a change.
+# This advice is for the commands that have no flag to accept a changed setting.
 WAY_OUT = "choose another directory with --out"
 
 
@@ -44,7 +45,7 @@ class RunStore:
 
     Attributes:
         run: The locked run directory.
-        fingerprint: Has the digests and block checksums of the dataset.
+        fingerprint: The digests and block checksums of the dataset.
         meta: Result of `describe_run`, stored in checkpoints and checked on resume.
         inputs: The preprocessing of the data, which `predict` needs with a checkpoint.
         peers: The process group. All ranks must save and restore together.
@@ -52,7 +53,7 @@ class RunStore:
         frozen_tensors: Parameters that no step changes, and that are stored once.
         may_diverge: Whether any value may be non-finite, as in a population, whose
             best member is what has to be finite.
-        model_files: Are saved with `inputs`.
+        model_files: The files of an imported model, which are saved with `inputs`.
         checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
@@ -89,7 +90,7 @@ class RunStore:
     def recover(
         self, init: Callable[[], Any] | None = None, **accepted: bool
     ) -> tuple[identity.Meta, list[str]]:
-        """Cleans up after a crash, and returns `compare` of the newest intact step."""
+        """Cleans up after a crash, and calls `compare` for the newest intact step."""
         self.latest_step = self.checkpoints.recover(init)
         self.saved_steps = set(self.peers.run_on_first(self.checkpoints.all_steps))
         comparison = self.compare(self.latest_step, **accepted)
@@ -211,7 +212,10 @@ class RunStore:
 
 
 def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
-    """Returns `describe_run` for states in the layout of the engine of that name."""
+    """Returns the description of a session's run that its checkpoints store.
+
+    `layout` names the engine whose arrangement of the state the checkpoints have.
+    """
     digests = session.data.fingerprint.digests
     return identity.describe_run(session.scheme, layout, digests, session.user_parts)
 
@@ -223,7 +227,10 @@ def open_store(
     layout: str = "mesh",
     engine: Engine | None = None,
 ) -> RunStore:
-    """Returns a session's store. Without an `engine`, its states are the plan's."""
+    """Returns the store for a session's checkpoints.
+
+    If no `engine` is given, the session's plan says which parameters are frozen.
+    """
     meta, fingerprint = describe_session(session, layout), session.data.fingerprint
     frozen = engine.frozen_tensors if engine else find_frozen_tensors(session.plan)
     may_diverge = engine is not None and engine.may_diverge

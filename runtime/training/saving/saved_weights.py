@@ -50,9 +50,10 @@ def read_weights(
     tensors: Tensors = {}
     for name, array in reader.load_arrays(step, (prefix, "variables/")).items():
         if not jax.numpy.issubdtype(array.dtype, np.floating):
-            continue  # RNG keys and counters
+            continue  # Random keys and counters are no weights.
         _, _, path = name.partition("/")
-        if meta["fields"]["engine"] == "mesh":  # only it stores a dim per replica axis
+        # Only the mesh engine stores a dim for each axis of replicas.
+        if meta["fields"]["engine"] == "mesh":
             array = _average_replicas(scheme, array, member)
         tensors |= _unstack_blocks(scheme, path, array)
     return tensors
@@ -70,7 +71,7 @@ def _average_replicas(
         )
     # There is one such dim per *loose* mesh axis, along which replicas may differ.
     loose_axes = [axis for axis in axes if axis.is_loose]
-    if member is not None:  # Its axis is the outermost of them.
+    if member is not None:  # The axis of the members is the outermost of them.
         array, loose_axes = array[member], loose_axes[1:]
     dims = tuple(range(len(loose_axes)))
     return array.mean(dims, dtype=np.float64).astype(array.dtype) if dims else array
