@@ -205,10 +205,8 @@ def _open_gradients(
     # A process that holds only its own site's data cannot read a full sample batch.
     has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
     read_batch = (lambda: data.batch_at(0)) if has_all_data else None
-    shapes, has_own_data = (
-        data.example_shapes(),
-        FORMS in data.fingerprint.preprocessing,
-    )
+    shapes = data.example_shapes()
+    has_own_data = FORMS in data.fingerprint.preprocessing
     examples = models.Examples(data, shapes, read_batch, template)
     task, parts, files, weights = models.build_task(
         scheme, parts, examples, options, has_own_data

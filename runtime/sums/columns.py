@@ -11,6 +11,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Factors, Scheme
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import format_value
 from diamond.runtime.sums.contract import Columns
 
 COLUMNS = "columns"  # key in `inputs.json`, and in a site's summary
@@ -44,9 +45,7 @@ def _describe_table(scheme: Scheme, state: Mapping[str, Any]) -> Columns:
     categories = dict(zip(layout.categories, stats.categories, strict=True))
     for name, values in categories.items():
         features += [name] if has_codes else [f"{name}={value}" for value in values]
-    classes = tuple(
-        x if isinstance(x, str) else str(x).removesuffix(".0") for x in state["classes"]
-    )
+    classes = tuple(map(format_value, state["classes"]))
     columns = Columns(tuple(features), layout.target, classes, categories)
     if getattr(scheme.data, "scale", None) != "standard":
         return columns

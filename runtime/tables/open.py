@@ -247,13 +247,7 @@ class ScannedTable(NamedTuple):
         has_codes = self.limit == MAX_CODES
         encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
         reader = ExampleReader(
-            self.blocks,
-            encoder,
-            self.split,
-            self.options.loss,
-            self.options.root,
-            self.reading,
-            self.roles,
+            self.blocks, encoder, self.split, self.options, self.reading, self.roles
         )
         is_study = reader.is_exact or list_cohort_settings(self.config)
         if is_study and not self.blocks[0].file.rules.lacks_cohorts:
@@ -314,7 +308,7 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     layout = choose_columns(blocks, chosen, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
         log(as_warning(doubt))
-    blocks, cohort = choose_rows(blocks, config, layout, model, log)
+    blocks, cohort = choose_rows(blocks, config, layout, options)
     if options.is_private:
         refuse_close_calls(cohort.blocks, cohort.ranges, config)
     # Without the rows that were left out, the targets may all be class indices.

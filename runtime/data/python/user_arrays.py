@@ -160,9 +160,8 @@ def _to_numbers(value: Any) -> Any:
         # pandas gives objects for mixed and nullable columns.
         if array.dtype == object:
             array = np.asarray(array.tolist())
-    except ValueError:  # The lengths vary.
-        return None
-    except (TypeError, RuntimeError):  # The value may be a tensor on a GPU.
+    except (ValueError, TypeError, RuntimeError):
+        # The lengths vary, or the value is something like a tensor on a GPU.
         return None
     # NumPy does not know that types such as bfloat16 are numbers.
     is_number = jax.numpy.issubdtype(array.dtype, np.number) or array.dtype == bool

@@ -24,7 +24,12 @@ from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.cells import is_text
 from diamond.runtime.tables.files.foreign import ForeignReader
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
-from diamond.runtime.tables.files.source import RowBlock, TableFile, count_rows
+from diamond.runtime.tables.files.source import (
+    RowBlock,
+    TableFile,
+    count_rows,
+    replace_files,
+)
 from diamond.runtime.tables.files.translation import list_missing
 from diamond.runtime.tables.wildcards import select_columns
 
@@ -134,21 +139,22 @@ def choose_labels(
     if has_classes and config.target_type != "numbers" and not has_event_code:
         naming.add("target")
     numbers = [name for name, use in uses.items() if use not in naming]
-    files = {id(file): file for file in list_files(blocks)}
-    for key, file in files.items():
-        if isinstance(file.reader, ForeignReader):
-            own = set(file.find_stored(numbers).values())
-            missing = dict.fromkeys(file.reader.schema.names, config.missing_values)
-            for name, stored in file.find_stored(file.described).items():
-                term = file.described[name]
-                missing[stored] = list_missing(term)
-                # A site's description may list its codes as labels or as numbers, and
-                # the column is read in the same way.
-                if types := {type(x) for code in term.codes for x in code.own}:
-                    own = own - {stored} if str in types else own | {stored}
-            reader = file.reader.use_numbers(own, missing, log)
-            files[key] = file._replace(reader=reader)
-    return [block._replace(file=files[id(block.file)]) for block in blocks]
+
+    def choose(file: TableFile) -> TableFile:
+        if not isinstance(file.reader, ForeignReader):
+            return file
+        own = set(file.find_stored(numbers).values())
+        missing = dict.fromkeys(file.reader.schema.names, config.missing_values)
+        for name, stored in file.find_stored(file.described).items():
+            term = file.described[name]
+            missing[stored] = list_missing(term)
+            # A site's description may list its codes as labels or as numbers, and
+            # the column is read in the same way.
+            if types := {type(x) for code in term.codes for x in code.own}:
+                own = own - {stored} if str in types else own | {stored}
+        return file._replace(reader=file.reader.use_numbers(own, missing, log))
+
+    return replace_files(blocks, choose)
 
 
 def match_columns(

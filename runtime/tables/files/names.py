@@ -16,9 +16,8 @@ from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.columns import (
     MAX_LISTED_COLUMNS,
     classify_type,
-    list_files,
 )
-from diamond.runtime.tables.files.source import RowBlock, TableFile
+from diamond.runtime.tables.files.source import RowBlock, TableFile, replace_files
 
 
 def unify_names(
@@ -33,8 +32,9 @@ def unify_names(
     """
     spellings = {fold_name(x): x for x in (*(x.name for x in described), *names)}
     terms = {spellings[fold_name(term.name)]: term for term in described}
-    taken, files = set(map(fold_name, terms)), {}
-    for file in list_files(blocks):
+    taken = set(map(fold_name, terms))
+
+    def rename(file: TableFile) -> TableFile:
         own = file.reader.schema.names
         counts = collections.Counter(map(fold_name, own))
         renamed, aliases = _match_described(file, terms), {}
@@ -55,10 +55,9 @@ def unify_names(
             for name, value in file.constants.items()
             if name in renamed or fold_name(name) not in taken
         }
-        files[id(file)] = file._replace(
-            aliases=aliases, constants=constants, described=terms
-        )
-    return [block._replace(file=files[id(block.file)]) for block in blocks]
+        return file._replace(aliases=aliases, constants=constants, described=terms)
+
+    return replace_files(blocks, rename)
 
 
 def _match_described(file: TableFile, terms: dict[str, SiteColumn]) -> dict[str, str]:

@@ -10,15 +10,14 @@ from collections.abc import Iterator, Sequence
 
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.tables.files.formats import InMemoryReader, ParquetReader
-from diamond.runtime.tables.files.source import READ_ERRORS, RowBlock
+from diamond.runtime.tables.files.source import READ_ERRORS, RowBlock, replace_files
 
 PIECE_VALUES = 2**19
 
 
 def make_exact(blocks: Sequence[RowBlock]) -> list[RowBlock]:
     """Returns the same blocks, whose numbers are read in float64."""
-    files = {id(block.file): block.file._replace(is_exact=True) for block in blocks}
-    return [block._replace(file=files[id(block.file)]) for block in blocks]
+    return replace_files(blocks, lambda file: file._replace(is_exact=True))
 
 
 def iter_pieces(

@@ -46,6 +46,7 @@ from diamond.runtime.tables.files.names import unify_names
 from diamond.runtime.tables.files.source import (
     RowBlock,
     open_blocks,
+    replace_files,
 )
 from diamond.runtime.tables.rows.layout import is_unnamed, list_roles, may_have_classes
 from diamond.runtime.tables.wildcards import select_columns
@@ -258,8 +259,7 @@ def _apply(blocks: list[RowBlock], reading: Reading, config: Table) -> list[RowB
         )
         for name, kind in reading.kinds.items()
     }
-    files = {id(file): file._replace(types=types) for file in list_files(blocks)}
-    return [block._replace(file=files[id(block.file)]) for block in blocks]
+    return replace_files(blocks, lambda file: file._replace(types=types))
 
 
 def _list_dialects(blocks: Sequence[RowBlock]) -> list[tuple[Any, ...]]:

@@ -405,6 +405,16 @@ def describe_row(blocks: Sequence[RowBlock], row: int) -> str:
     return f"row {block.first_row + row - starts[index] + 1:,} of {block.file.path}"
 
 
+def replace_files(
+    blocks: Sequence[RowBlock], change: Callable[[TableFile], TableFile]
+) -> list[RowBlock]:
+    """Returns the blocks with changed files. `change` is called once for each file."""
+    # The files are told apart by identity, because a `TableFile` is not hashable.
+    files = {id(block.file): block.file for block in blocks}
+    changed = {key: change(file) for key, file in files.items()}
+    return [block._replace(file=changed[id(block.file)]) for block in blocks]
+
+
 def list_paths(blocks: Sequence[RowBlock]) -> list[Path]:
     """Returns the distinct files that the blocks come from, in order."""
     return list(dict.fromkeys(block.file.path for block in blocks))

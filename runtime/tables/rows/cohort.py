@@ -19,6 +19,7 @@ from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
 from diamond.runtime.data.dataset import LogFn, fold_name, format_value
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.cells import ColumnType
@@ -108,18 +109,14 @@ class Cohort(NamedTuple):
 
 
 def choose_rows(
-    blocks: list[RowBlock],
-    config: Table,
-    layout: ColumnLayout,
-    model: object,
-    log: LogFn,
+    blocks: list[RowBlock], config: Table, layout: ColumnLayout, options: ReadOptions
 ) -> tuple[list[RowBlock], Cohort]:
     """Returns the blocks with only the rows to use, and how these were chosen.
 
     Raises:
         DataError: If a condition does not suit its column, or no row is left.
     """
-    is_current = blocks[0].file.has_cohort
+    model, log, is_current = options.model, options.log, blocks[0].file.has_cohort
     ranges = decide_ranges(blocks, config)
     names = list(ranges)
     if config.missing == "drop":

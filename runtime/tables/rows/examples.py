@@ -28,6 +28,7 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     concat_batches,
 )
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.description import get_digests
@@ -140,8 +141,7 @@ class ExampleReader:
         blocks: Sequence[RowBlock],
         encoder: InputEncoder,
         split: HeldOutSplit,
-        loss: Loss,
-        root: Path,
+        options: ReadOptions,
         reading: Reading,
         roles: RoleReader,
     ) -> None:
@@ -150,6 +150,7 @@ class ExampleReader:
         self.split = split
         self._roles = roles
         layout, stats = encoder.layout, encoder.stats
+        loss, root = options.loss, options.root
         self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
         # In learning by sums, every pass reads every block. This dict has the blocks
         # that were read and checked once, each with a bit mask of its held-out rows.

@@ -150,19 +150,13 @@ def scan_rows(
 
     skipped = () if _needs_means(config) else layout.numbers
     columns = [n for n in (*layout.names, config.weight) if n and n not in skipped]
-    for_sums = blocks[0].file.has_cohort
     width = len(columns) + (0 if skipped else layout.numeric_width)
 
     def scan(index: int) -> TableStats:
         is_train = ~make_held_out_mask(index, blocks[index], config, split)
         pieces = iter_pieces(blocks[index], columns, width)
-        return functools.reduce(
-            merge_stats,
-            (
-                _scan_block(x, config, layout, is_train[rows], limit, for_sums)
-                for x, rows in pieces
-            ),
-        )
+        parts = (_scan_block(x, config, layout, is_train[i], limit) for x, i in pieces)
+        return functools.reduce(merge_stats, parts)
 
     # The blocks are merged one by one, so that their statistics need not all stay in
     # memory.
@@ -201,14 +195,10 @@ def _needs_means(config: Table) -> bool:
 
 
 def _scan_block(
-    block: RowBlock,
-    config: Table,
-    layout: ColumnLayout,
-    is_train: Mask,
-    limit: int,
-    for_sums: bool,
+    block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask, limit: int
 ) -> TableStats:
-    """Computes the statistics of one block. With `for_sums`, moments are weighted."""
+    """Computes the statistics of one block, weighted if it is read for sums."""
+    for_sums = block.file.has_cohort
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
         numbers = read_features(block, layout)[is_train].astype(np.float64)
