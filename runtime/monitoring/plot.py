@@ -1,6 +1,6 @@
 """Charts for `diamondc plot` and `diamondc compare --plot`.
 
-`plot_runs` compares a metric of runs by steps, wall-clock time and bytes sent.
+`plot_curves` compares a metric of runs by steps, wall-clock time and bytes sent.
 Figures are built without `pyplot`, so no display is needed. Import this module lazily,
 since matplotlib is an optional dependency.
 """
@@ -19,7 +19,7 @@ from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.console.progress import format_duration
 from diamond.runtime.failures import SetupError, format_reason
-from diamond.runtime.monitoring.curves import Curve, Point, read_curve
+from diamond.runtime.monitoring.curves import Curve, Point
 
 # A plot axis becomes logarithmic when its values differ by at least this factor.
 LOG_SCALE_RATIO = 10.0
@@ -65,15 +65,15 @@ class _Panel(NamedTuple):
     curves: list[Curve]
 
 
-def plot_runs(
-    run_dirs: Sequence[Path], path: Path, axis: str | None = None, metric: str = "loss"
+def plot_curves(
+    all_curves: Sequence[Curve], path: Path, axis: str | None, metric: str
 ) -> list[str]:
     """Plots a metric of runs against steps, time and bytes sent, side by side.
 
     Args:
-        run_dirs: Run directories, which also serve as legend labels.
+        all_curves: The metric's curve in each run. The names label the legend.
         path: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
-        axis: Mesh axis whose traffic is shown. Defaults to each run's outermost axis
+        axis: Mesh axis whose traffic is shown. None means each run's outermost axis
             with traffic. The panel is omitted if no run has any.
         metric: Name of a value that the runs log in training or in evaluations.
 
@@ -81,16 +81,8 @@ def plot_runs(
         The runs that were left out because they lack `metric`.
 
     Raises:
-        SetupError: If a run has logged nothing yet, no run has `metric` or used `axis`,
-            or saving fails.
+        SetupError: If no run has `metric` or has used `axis`, or saving fails.
     """
-    return plot_curves([read_curve(x, metric) for x in run_dirs], path, axis, metric)
-
-
-def plot_curves(
-    all_curves: Sequence[Curve], path: Path, axis: str | None, metric: str
-) -> list[str]:
-    """Does the work of `plot_runs` for curves that have been read already."""
     curves = [curve for curve in all_curves if curve.points]
     if not curves:
         known = dict.fromkeys(name for curve in all_curves for name in curve.metrics)

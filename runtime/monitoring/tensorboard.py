@@ -8,9 +8,8 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.extras import explain_missing_extra
 from diamond.runtime.training.metrics import MetricsCallback
 
 
@@ -41,15 +40,10 @@ def tensorboard(folder: str | Path) -> MetricsCallback:
         2
     """
     folder = to_local_path(folder)
-    try:
+    with explain_missing_extra("tensorboard", "TensorBoard is missing"):
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
-    except ImportError as error:
-        raise SetupError(
-            "TensorBoard is missing: install it with "
-            f"`{format_extra_command('tensorboard')}`"
-        ) from error
     writer: EventFileWriter | None = None
     last_step = 0
     last_names: set[str] = set()  # Those that have a value at `last_step`.

@@ -63,12 +63,12 @@ def search_file(
     decisions = list_decisions(find_holes(source, overrides))
     scheme = _load_any(source, overrides, decisions)
     check_support(scheme, "plan", InvalidSchemeError)
-    _check_links(source, overrides, decisions, scheme)
+    linked = {link.axis for link in scheme.hardware}
+    _check_links(source, overrides, decisions, linked)
     _check_price(scheme, goal)
     if isinstance(scheme.model, Clicks | PluginModel):
         decisions = list(map(add_table_strategies, decisions))
     decisions = sort_decisions(decisions, [axis.name for axis in scheme.mesh])
-    linked = {link.axis for link in scheme.hardware}
     if free := [a.name for a in scheme.mesh if a.size > 1 and a.name not in linked]:
         note(f"without a link, {join_words(free, 'and')} counts as free of cost")
     if machine is None:
@@ -119,9 +119,9 @@ def _check_links(
     source: Source,
     overrides: Sequence[str],
     decisions: Sequence[Decision],
-    scheme: Scheme,
+    linked: set[str],
 ) -> None:
-    linked = {link.axis for link in scheme.hardware}
+    """Raises `SchemeError` for each axis with an `auto` that is not in `linked`."""
     holes = {
         axis: hole
         for decision in decisions

@@ -51,7 +51,7 @@ from diamond.runtime.storage.run_layout import (
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.extras import explain_missing_extra
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
@@ -316,11 +316,6 @@ def _make_proposer(
 ) -> "Proposer | None":
     if not domains:
         return None
-    try:
+    with explain_missing_extra("sweep", "a sweep over `vary` needs optuna"):
         from diamond.runtime.sweeps.proposals import Proposer
-    except ImportError as error:
-        raise SetupError(
-            "a sweep over `vary` needs optuna: install it with "
-            f"`{format_extra_command('sweep')}`"
-        ) from error
     return Proposer(domains, sign, scheme.train.seed)

@@ -9,7 +9,6 @@ behind the finished ones is *pruned*, which ends it for good.
 import contextlib
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 from diamond.runtime.assembly.run import run_session
@@ -64,14 +63,11 @@ class Slice(Progress):
         note: LogFn,
         max_seconds: float,
         is_outbid: Callable[[], bool],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float],
     ) -> None:
         self._search, self._trial, self._note = search, trial, note
-        self._is_outbid, self._clock, self._peers = (
-            is_outbid,
-            clock,
-            search.options.peers,
-        )
+        self._is_outbid, self._clock = is_outbid, clock
+        self._peers = search.options.peers
         now = self._counted = self._noted = clock()
         self._deadline = now + max_seconds
         self._resuming_since = self._training_since = self._earliest_pause = now
@@ -141,9 +137,8 @@ class Slice(Progress):
         """Warns if this trial's metric cannot be compared with that of the others."""
         search = self._search
         scheme, start = session.scheme, search.subject.start.scheme
-        is_split_alike = (scheme.data, scheme.train.seed) == (
-            start.data,
-            start.train.seed,
+        is_split_alike = (
+            scheme.data == start.data and scheme.train.seed == start.train.seed
         )
         if search.metric == "loss" and scheme.train.loss != start.train.loss:
             subject = "losses: compare another one with --metric"

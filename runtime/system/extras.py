@@ -5,12 +5,15 @@ or a stranger's package. The command names the clone that Diamond was installed 
 instead. Without that clone, it names the packages that the extra consists of.
 """
 
+import contextlib
 import json
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
+from diamond.runtime.failures import SetupError
 from diamond.runtime.system.libraries import make_install_command
 
 if TYPE_CHECKING:
@@ -35,6 +38,19 @@ def format_extra_command(extra: str, *others: str) -> str:
     else:
         arguments = _name_clone(installed, extra) or _list_packages(installed, extra)
     return shlex.join(make_install_command(*arguments, *others))
+
+
+@contextlib.contextmanager
+def explain_missing_extra(extra: str, problem: str) -> Iterator[None]:
+    """Turns an `ImportError` into a `SetupError` that says how to install an extra.
+
+    `problem` begins the message, and names the one library that is missing.
+    """
+    try:
+        yield
+    except ImportError as error:
+        command = format_extra_command(extra)
+        raise SetupError(f"{problem}: install it with `{command}`") from error
 
 
 def _name_clone(installed: "Distribution", extra: str) -> list[str]:

@@ -17,6 +17,8 @@ from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.rows import find_rows_axis
+from diamond.compiler.parallelism.stages.schedules import make_table
+from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
@@ -25,7 +27,6 @@ from diamond.compiler.program.explanation.explain_offload import (
     describe_host_memory,
     describe_transfers,
 )
-from diamond.compiler.program.explanation.explain_pipeline import describe_pipeline
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -79,7 +80,7 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
         "frozen parameters": _describe_frozen(plan),
         "sharding of one replica": _describe_sharding(plan),
         "exchanges": _describe_exchanges(plan, transport),
-        **{f"pipeline over {a.name}": describe_pipeline(a) for a in plan.axes},
+        **{f"pipeline over {a.name}": _describe_pipeline(a) for a in plan.axes},
         "a round of the population": _format_messages(plan.copies),
         "one step": plan.equations,
         "bytes sent per device": format_table(_tabulate_bytes_sent(plan, transport)),
@@ -245,6 +246,25 @@ def _describe_patterns(exchange: Exchange) -> list[str]:
         messages = exchange.messages_of(pattern)
         lines += [f"    {line}" for line in _format_messages(messages)]
     return lines
+
+
+def _describe_pipeline(axis: MeshAxis) -> list[str]:
+    """Draws a pipeline's schedule, and reports its bubble and stored activations."""
+    if not isinstance(axis.strategy, vocabulary.Pipeline) or axis.size == 1:
+        return []
+    table = make_table(axis.strategy, axis.size)
+    max_inputs = [
+        str(table.max_live_inputs(stage)) for stage in range(table.num_stages)
+    ]
+    return [
+        format_term(axis.strategy),
+        *draw_table(table),
+        f"{len(table.ticks)} ticks, in {table.bubble:.1%} of which a stage is idle on "
+        "average (all ticks count the same)",
+        f"chunk inputs kept at once, by stage: {', '.join(max_inputs)} of "
+        f"{table.num_microbatches * table.num_chunks}",
+        "each device also holds the embedding, the head and all of the batch",
+    ]
 
 
 def _format_compression(compression: vocabulary.Compression) -> str:

@@ -61,11 +61,7 @@ def describe_runs(scheme: Scheme, plan: Plan, machine: Machine) -> str:
         add_times(f"hidden on the link of {name}", hidden)
     for is_spot in dict.fromkeys(run.is_spot for run in runs):
         rows += _tabulate_tariff(scheme, [r for r in runs if r.is_spot == is_spot])
-    title = (
-        "time on this machine"
-        if machine.name == MEASURED
-        else f"time on {machine.name}"
-    )
+    title = f"time on {'this machine' if machine.name == MEASURED else machine.name}"
     return "\n  ".join([title, *format_table(rows), *_list_assumptions(plan, machine)])
 
 

@@ -10,8 +10,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import import_plugins
-from diamond.runtime.failures import SetupError
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.extras import explain_missing_extra
 
 
 @click.command(
@@ -35,14 +34,9 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
     mean `every`?". The server offers no completions inside a `vary` block, and a file
     with syntax errors is not formatted.
     """
-    try:
-        with freeze_imports():
-            from diamond.runtime.editor.server import serve
-    except ImportError as error:
-        raise SetupError(
-            "the language server requires pygls 1.3: install it with "
-            f"`{format_extra_command('lsp')}`"
-        ) from error
+    problem = "the language server requires pygls 1.3"
+    with explain_missing_extra("lsp", problem), freeze_imports():
+        from diamond.runtime.editor.server import serve
     with os.fdopen(os.dup(1), "wb") as output:
         # The protocol keeps the real stdout to itself. Whatever a plugin prints goes to
         # stderr, since the editor would mistake it for a message.

@@ -11,20 +11,14 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.failures import SetupError
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.extras import explain_missing_extra
 
 
 def prepare_chart(path: Path, command: str) -> Path:
     """Like `check_chart_path`, but says how to install matplotlib if it is missing."""
-    try:
+    with explain_missing_extra("plot", "plotting requires matplotlib"):
         import_module("diamond.runtime.monitoring.plot")
         from diamond.runtime.cli.chart_files import check_chart_path
-    except ImportError as error:
-        raise SetupError(
-            "plotting requires matplotlib: install it with "
-            f"`{format_extra_command('plot')}`"
-        ) from error
     return check_chart_path(path, command)
 
 
@@ -68,12 +62,13 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
     """
     to = prepare_chart(to, "plot")
     from diamond.dsl.diagnostics.wording import format_count
-    from diamond.runtime.monitoring.plot import plot_runs
+    from diamond.runtime.monitoring.curves import read_curve
+    from diamond.runtime.monitoring.plot import plot_curves
     from diamond.runtime.training.saving.run_directory import list_runs
 
-    run_dirs = runs or list_runs(Path("runs"))
-    left_out = plot_runs(run_dirs, to, axis, metric)
+    curves = [read_curve(run, metric) for run in runs or list_runs(Path("runs"))]
+    left_out = plot_curves(curves, to, axis, metric)
     for name in left_out:
         click.echo(f"note: {name} has no value of `{metric}`", err=True)
-    num_plotted = len(run_dirs) - len(left_out)
+    num_plotted = len(curves) - len(left_out)
     click.echo(f"plotted {format_count(num_plotted, 'run')} in {to}")
