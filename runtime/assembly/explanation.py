@@ -46,7 +46,7 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
         sections.append(describe_sites(data, axis.name))
     sections.append(session.method.describe_promise(session))
     if is_masked(session.scheme):
-        from diamond.runtime.policy.masks import describe_masks
+        from diamond.runtime.policy.disclosure import describe_masks
 
         sections.append(describe_masks(session.scheme))
     if lines := list_disclosures(session):

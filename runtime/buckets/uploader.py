@@ -72,9 +72,8 @@ class Uploader:
                 return
             # A run rewrites some files at each save, whether they have changed or not.
             data = (folder / name).read_bytes()
-            if self._digests.pop(name, None) != (
-                digest := hashlib.sha256(data).digest()
-            ):
+            digest = hashlib.sha256(data).digest()
+            if self._digests.pop(name, None) != digest:
                 self._replace(name, data)
             self._digests[name] = digest
 

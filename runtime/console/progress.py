@@ -97,24 +97,22 @@ class NoProgress(Progress):
 class ProgressLines(Progress):
     """Logs progress as plain lines, for output that is not a terminal.
 
+    Status lines are at least `LINE_INTERVAL_SECONDS` apart, but the last step is always
+    logged.
+
     Args:
         stream: Destination of the lines. Flushed after each line.
-        interval_seconds: Minimum time between status lines. The last step is always
-            logged.
     """
 
-    def __init__(
-        self, stream: TextIO, interval_seconds: float = LINE_INTERVAL_SECONDS
-    ) -> None:
+    def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._interval_seconds = interval_seconds
         self._next_line_time = 0.0
         self._status = StatusLine()
 
     def start(self, step: int, num_steps: int) -> None:
         """Resets the time estimate and schedules the first status line."""
         self._status = StatusLine(step, num_steps)
-        self._next_line_time = time.monotonic() + self._interval_seconds
+        self._next_line_time = time.monotonic() + LINE_INTERVAL_SECONDS
 
     def advance(self, step: int) -> None:
         """Writes a status line if one is due."""
@@ -139,12 +137,12 @@ class ProgressLines(Progress):
         self._status.set_step_loss(loss)
         if step == 1:
             self.note(f"step 1: loss {loss:.4g}")
-            self._next_line_time = time.monotonic() + self._interval_seconds
+            self._next_line_time = time.monotonic() + LINE_INTERVAL_SECONDS
 
     def _write_status(self) -> None:
         self.note(self._status.render())
         self._status.metrics = []  # Beside a later step, they would look like its own.
-        self._next_line_time = time.monotonic() + self._interval_seconds
+        self._next_line_time = time.monotonic() + LINE_INTERVAL_SECONDS
 
     @contextlib.contextmanager
     def show_activity(self, activity: str) -> Iterator[None]:

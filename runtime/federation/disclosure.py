@@ -12,8 +12,7 @@ from diamond.runtime.federation.site.farewell import encode_inputs, name_inputs
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.hub.imported.folder import Listing, digest_model
 from diamond.runtime.policy import describe_statistics
-from diamond.runtime.policy.disclosure import describe_exchanges
-from diamond.runtime.policy.masks import describe_masks
+from diamond.runtime.policy.disclosure import describe_exchanges, describe_masks
 from diamond.runtime.privacy.budget import warn_of_delta
 from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.promise import (

@@ -19,5 +19,4 @@ user what will leave the site. Start reading at `admission.py`. A policy's limit
 differential privacy is enforced in `privacy/budget.py`.
 """
 
-from diamond.runtime.policy.disclosure import describe_metrics as describe_metrics
 from diamond.runtime.policy.disclosure import describe_statistics as describe_statistics

@@ -170,13 +170,6 @@ def check_run(
         _check_total(policy, scheme.train.steps, total, in_evaluations)
 
 
-def check_total_bytes(
-    scheme: Scheme, plan: Plan, policy: Policy, *, evaluates: bool
-) -> None:
-    """Raises `InvalidSchemeError` if a plan would exceed a policy's total quota."""
-    _check_total(policy, plan.steps, *_count_run_bytes(scheme, plan, evaluates))
-
-
 def allows_extra_evaluations(scheme: Scheme) -> bool:
     """Returns whether a sweep or a comparison may evaluate more often than planned.
 
@@ -212,8 +205,9 @@ def find_quota_share(scheme: Scheme, plan: Plan) -> tuple[float, float]:
     """
     if scheme.policy is None or scheme.policy.bytes is None:
         return 0, float("inf")
-    check_total_bytes(scheme, plan, scheme.policy, evaluates=True)
-    return _count_run_bytes(scheme, plan, True)[0], scheme.policy.bytes
+    total, in_evaluations = _count_run_bytes(scheme, plan, evaluates=True)
+    _check_total(scheme.policy, plan.steps, total, in_evaluations)
+    return total, scheme.policy.bytes
 
 
 def _count_run_bytes(scheme: Scheme, plan: Plan, evaluates: bool) -> tuple[float, int]:

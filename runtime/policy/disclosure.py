@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import (
+    count_sites,
     find_inter_site_axis,
     find_site_axis,
     has_private_files,
@@ -70,7 +71,7 @@ def describe_statistics(
         )
     config, preprocessing = scheme.data, data.fingerprint.preprocessing
     classes = preprocessing.get("classes")
-    subject, masked = "", _mark_masked(scheme)
+    subject, masked = "", " (masked)" if is_masked(scheme) else ""
     if isinstance(config, Table) and "layout" in preprocessing:
         layout, stats = preprocessing["layout"], preprocessing["survey"]
         columns = layout.names
@@ -137,10 +138,6 @@ def _describe_profile(config: Table, layout: ColumnLayout) -> list[str]:
     return [f"to compare the sites, {part}" for part in parts]
 
 
-def _mark_masked(scheme: Scheme) -> str:
-    return " (masked)" if is_masked(scheme) else ""
-
-
 def _describe_cohort(config: Table, *, has_events: bool) -> list[str]:
     """Returns lines for what a site tells of the rows that its filter selects."""
     events = "and of any events, " if has_events else ""
@@ -185,6 +182,24 @@ def describe_metrics(scheme: Scheme, data: Dataset, plan: Plan) -> list[str]:
     else:
         lines.append("nothing of the model for those, since the sites' models agree")
     return lines
+
+
+def describe_masks(scheme: Scheme) -> str:
+    """Says what secure aggregation hides of a site, or nothing if it is not used."""
+    if not is_masked(scheme):
+        return ""
+    others = count_sites(scheme) - 1
+    who = "the other site" if others == 1 else f"the other {others} sites together"
+    lines = (
+        f"under `serve`, the coordinator learns only totals over {others + 1} sites",
+        "masked: each site's exchanges, losses, metrics and moments of columns",
+        "not masked: its numbers of rows, its names of columns, values and classes, "
+        "and whether its files have changed or a value of it is not finite",
+        f"the totals and the model can still reveal examples, and {who} can subtract "
+        "their own values",
+        "if a site is missing, all wait; no cryptographer has reviewed the protocol",
+    )
+    return "\n  ".join(lines)
 
 
 def count_loss_steps(scheme: Scheme, plan: Plan, policies: Iterable[Policy]) -> int:

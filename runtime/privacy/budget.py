@@ -288,10 +288,8 @@ def open_batches(
                 f"this run's noise is calibrated for {wanted.steps:,} steps, not "
                 f"{steps:,}: lower `steps`, or {_ANEW}"
             )
-        ledger.runs, ledger.promise = (
-            {name: wanted},
-            make_promise(scheme, policies.values(), ledger.promise),
-        )
+        ledger.runs = {name: wanted}
+        ledger.promise = make_promise(scheme, policies.values(), ledger.promise)
     _describe_budget(data, sampling, wanted, note)
     if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
         note(advice)

@@ -46,10 +46,8 @@ class ParamGroups:
     def __init__(self, train: Train, model: FunctionalModule, num_stacked: int) -> None:
         params = trace_init(model.init)
         separate = unstack_blocks(params) if num_stacked else params
-        self._train, self._shapes = (
-            train,
-            {format_path(k): x for k, x in jax.tree.leaves_with_path(separate)},
-        )
+        leaves = jax.tree.leaves_with_path(separate)
+        self._train, self._shapes = train, {format_path(k): x for k, x in leaves}
         raise_findings(check_group_paths(train, list(self._shapes)))
         # Each path has a list of groups: one for a plain parameter, and one for each
         # row of a stack.

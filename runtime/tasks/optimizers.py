@@ -232,10 +232,10 @@ def warmup_cosine(
     """Linear warmup from 0 to `peak` over `warmup` steps, then cosine decay."""
     if warmup == 0:
         return cosine(peak, end, total_steps=total_steps)
-    if warmup >= total_steps:  # the run ends during warmup
-        return optax.linear_schedule(0.0, peak, warmup)
-    # This is `optax.warmup_cosine_decay_schedule`, which takes no traced `peak`.
     ramp = optax.linear_schedule(0.0, peak, warmup)
+    if warmup >= total_steps:  # The run ends during the warmup.
+        return ramp
+    # This is `optax.warmup_cosine_decay_schedule`, which takes no traced `peak`.
     decay = cosine(peak, end, total_steps=total_steps - warmup)
     return optax.join_schedules([ramp, decay], [warmup])
 

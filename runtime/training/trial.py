@@ -132,7 +132,7 @@ def _blame_settings(error: Exception) -> Outcome | None:
         error = InvalidSchemeError(f"{first.code}: {first.message}")
     # A `DataError` here comes from the settings. If data becomes unreadable during
     # training, the loop raises a `RunError` instead.
-    blamed = DivergedError | EndedEarlyError | InvalidSchemeError | DataError | FitError
+    blamed = EndedEarlyError | InvalidSchemeError | DataError | FitError
     if not (isinstance(error, blamed) or is_out_of_memory(error)):
         return None
     status: Status = "diverged" if isinstance(error, DivergedError) else "failed"

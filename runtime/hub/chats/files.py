@@ -151,7 +151,6 @@ def _parse_chat(place: str, record: Any) -> Chat:
             "output": say,
             **rest,
         }:
-            prompt = []
             history: Any = rest.pop("history", [])
             if (given := rest.pop("input", "")) != "":
                 if not (isinstance(ask, str) and isinstance(given, str)):

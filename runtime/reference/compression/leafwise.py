@@ -109,12 +109,8 @@ class LeafCodec(NamedTuple):
             arrays = [leaves[index] for leaves in values]
             leaf_states = [state[index] for state in states]
             if index in compressed_indices:
-                mean, leaf_states = self.average_leaf(
-                    config,
-                    arrays,
-                    leaf_states,
-                    LeafContext(context, context.count_sent(index)),
-                )
+                leaf = LeafContext(context, context.count_sent(index))
+                mean, leaf_states = self.average_leaf(config, arrays, leaf_states, leaf)
             else:
                 mean, leaf_states = self.update_dense(
                     config, average(arrays), leaf_states

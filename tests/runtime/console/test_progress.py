@@ -37,7 +37,7 @@ def hands(monkeypatch):
 
 def test_lines_come_every_so_often_and_at_the_end(hands):
     stream = io.StringIO()
-    lines = ProgressLines(stream, interval_seconds=5)
+    lines = ProgressLines(stream)
     lines.start(0, 30)
     for step in range(1, 31):
         hands.now += 0.5
@@ -53,7 +53,7 @@ def test_lines_come_every_so_often_and_at_the_end(hands):
 
 def test_the_first_mean_is_told_from_the_losses_before_it(hands):
     stream = io.StringIO()
-    lines = ProgressLines(stream, interval_seconds=5)
+    lines = ProgressLines(stream)
     lines.start(0, 30)
     hands.now += 6
     lines.report_loss(1, 4.0)
@@ -69,7 +69,7 @@ def test_the_first_mean_is_told_from_the_losses_before_it(hands):
 
 def test_a_slow_step_does_not_repeat_the_figures_of_an_earlier_one(hands):
     stream = io.StringIO()
-    lines = ProgressLines(stream, interval_seconds=5)
+    lines = ProgressLines(stream)
     lines.start(10, 30)
     lines.report_metrics(2.0, 10.0)
     for step in (11, 12):

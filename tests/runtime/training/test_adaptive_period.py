@@ -30,7 +30,7 @@ from diamond.runtime.cli.command import diamondc
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation.study import check_site_scheme
-from diamond.runtime.policy.daily_limit import check_total_bytes
+from diamond.runtime.policy.daily_limit import enforce_policies
 from diamond.runtime.training.metrics import read_records
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.plans import parse_plan
@@ -114,7 +114,7 @@ def test_the_plan_of_by_loss_covers_every_choice_and_bounds_its_bytes():
         assert sent < 64 * plan.wire_bytes()["site"]
     policy = diamond.Policy(bytes=2 * 63 * ROUND_BYTES)
     with pytest.raises(InvalidSchemeError, match="would leave this site"):
-        check_total_bytes(session.scheme, plan, policy, evaluates=False)
+        enforce_policies(session.scheme, plan, {Path("sent"): policy}, evaluates=False)
     assert "at most 64 rounds" in explain_session(session)
 
 
