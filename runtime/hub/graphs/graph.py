@@ -21,7 +21,8 @@ KINDS = ("parameter", "frozen", "buffer", "constant")
 # A weight's role gives the names of its dims, by which it is sharded and adapted.
 # Further dims, such as those of a convolution's kernel, repeat the second name.
 ROLES = {
-    "": ("outputs", "inputs"),  # only for a bare matrix, such as an LSTM's
+    # A weight without a role gets these names only if it is a matrix, as in an LSTM.
+    "": ("outputs", "inputs"),
     "matrix": ("outputs", "inputs"),
     "transposed": ("inputs", "outputs"),
     "table": ("entries", "outputs"),

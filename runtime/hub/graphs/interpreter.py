@@ -27,7 +27,8 @@ from diamond.runtime.hub.graphs.operators.table import (
 )
 from diamond.runtime.models.example_keys import make_shared_key
 
-MAX_VALUES = 2**40  # in one result, for the global batch
+# One operator's result may have this many values, for the global batch.
+MAX_VALUES = 2**40
 MAX_RANK = 16
 
 

@@ -96,7 +96,8 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, traced: dict[int, Any]) -> None:
         self._traced = traced
         self._last_draw: Any = None
-        self._learned: set[Any] = set()  # the storages of tensors with gradients
+        # These are the storages of the tensors that have gradients.
+        self._learned: set[Any] = set()
 
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: Any = None

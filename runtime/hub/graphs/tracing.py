@@ -88,7 +88,8 @@ def _find_role(layer: Any) -> str:
         return "matrix"
     if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
         return "table"
-    return "transposed" if type(layer).__name__ == "Conv1D" else ""  # GPT-2's linear
+    # GPT-2 calls its linear layer `Conv1D`, and stores the matrix transposed.
+    return "transposed" if type(layer).__name__ == "Conv1D" else ""
 
 
 def _to_numpy(tensor: Any) -> Any:

@@ -26,7 +26,9 @@ from diamond.runtime.hub.graphs.operators.pools import expand_settings
 from diamond.runtime.hub.graphs.operators.products import apply_linear
 from diamond.runtime.hub.graphs.operators.table import row
 
-_MAX_PATCHES = 1024  # at a time, so that they stay in the cache
+# This many patches of the input are multiplied at a time, so that they stay in the
+# cache.
+_MAX_PATCHES = 1024
 _RUNS = lax.GatherDimensionNumbers((1,), (), (0,))
 # `dilation` spaces out the kernel. `spread` spaces out the input, which is how a
 # transposed convolution is computed.

@@ -23,7 +23,8 @@ def cast(x: Any, dtype: Any = None) -> Array:
     dtype = jnp.result_type(x if dtype is None else dtype)
     if isinstance(x, int) and jnp.issubdtype(dtype, jnp.inexact):
         x = float(x)
-    elif isinstance(x, int) and abs(x) >= 2**63 - 1:  # the infinities of int64
+    # PyTorch code uses the extremes of int64 as infinities.
+    elif isinstance(x, int) and abs(x) >= 2**63 - 1:
         x = jnp.iinfo(dtype).max if x > 0 else jnp.iinfo(dtype).min
     return jnp.asarray(x).astype(dtype)
 
@@ -56,7 +57,8 @@ def _power(x: Any, exponent: Any) -> Array:
     x, y = promote(x, exponent)
     if isinstance(exponent, int | float) and exponent in range(9):
         return lax.integer_pow(x, int(exponent))
-    return jnp.power(jnp.where((x == 0) & (y == 0), 1, x), y)  # no NaN in gradients
+    # 0 ** 0 is computed as 1 ** 0, which keeps NaN out of the gradients.
+    return jnp.power(jnp.where((x == 0) & (y == 0), 1, x), y)
 
 
 @row("div")

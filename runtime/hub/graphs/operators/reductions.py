@@ -1,4 +1,8 @@
-"""Implements PyTorch's reductions, scans, sorting, distances and Fourier transforms."""
+"""Implements PyTorch's reductions, scans, sorting, distances and Fourier transforms.
+
+Each function is one operator in JAX, under the conventions of `table.py`. An argument
+`dim` names the dims to work along, and `keepdim` keeps reduced dims with the size 1.
+"""
 
 from functools import partial
 from typing import Any
