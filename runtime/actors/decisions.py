@@ -8,7 +8,7 @@ saved first, and an early stop returns to that checkpoint and ends there.
 from collections.abc import Iterable
 from typing import Any
 
-from diamond.runtime.actors.messages import NON_FINITE, Message
+from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
@@ -76,17 +76,16 @@ class Decisions:
             "left_out": controller.skipped.batches if saves else (),
         }
 
-    def must_return(self, message: Message, step: int) -> bool:
-        """Returns whether MEASURED or NON_FINITE sends the run back from `step`."""
-        header = message.header
-        if message.kind == NON_FINITE:
-            failure = NonFiniteError(header["reason"], header["step"])
+    def must_return(self, report: Measured | NonFinite, step: int) -> bool:
+        """Returns whether a report sends the run back from `step` to a checkpoint."""
+        if isinstance(report, NonFinite):
+            failure = NonFiniteError(str(report.reason), report.step)
             # Any batch since the checkpoint may have spoilt a state with finite losses.
-            self._failure = failure, header["is_state"]
+            self._failure = failure, report.is_state
             return True
-        if header["step"] <= step:  # Otherwise a rollback has overtaken the report.
-            self.controller.record_evaluation(header["step"], header["metrics"])
-        return header["step"] < self.num_steps and bool(self.controller.stop_reason)
+        if report.step <= step:  # Otherwise a rollback has overtaken the report.
+            self.controller.record_evaluation(report.step, report.metrics)
+        return report.step < self.num_steps and bool(self.controller.stop_reason)
 
     def skip_batches(self, shard_ids: Iterable[int]) -> tuple[int, ...]:
         """Maps a ledger's shard ids to those of the data, past the skipped batches."""

@@ -22,14 +22,23 @@ from diamond.runtime.actors.coordination import (
     LogEventFn,
     deliver_input,
 )
-from diamond.runtime.actors.messages import MEASURED, Message
+from diamond.runtime.actors.messages import Message, to_typed
+from diamond.runtime.actors.protocol import (
+    REPORTS,
+    End,
+    Failed,
+    Measured,
+    Running,
+    Saved,
+)
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.server import protocol as server
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.failures import ChildExitError, RunError
 
 POLL_SECONDS = 0.05  # between checks for stop requests and pending starts
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0  # before retrying a failed start
-# Messages that are only logged, and not passed to the coordinator.
-STATUS_KINDS = ("running", "saved")
+_FROM_MEMBER = REPORTS | rounds.FROM_MEMBER | server.FROM_MEMBER
 
 
 def run_event_loop(
@@ -62,7 +71,7 @@ def run_event_loop(
         kind: str, member: int = NO_MEMBER, message: Message | None = None
     ) -> None:
         """Logs a coordinator input and delivers it."""
-        num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
+        num_bytes = message.num_bytes if message else 0
         event = CoordinatorInput(transport.now(), kind, member, num_bytes)
         log_event("heard", **event._asdict())
         deliver_input(coordinator, transport.send, event, message)
@@ -76,23 +85,24 @@ def run_event_loop(
             dispatch(STOP)
 
         timeout = min(coordinator.deadline - transport.now(), POLL_SECONDS)
-        match transport.receive(timeout):
-            case member, Message({"kind": "end"}):
+        member, content = transport.receive(timeout) or (NO_MEMBER, None)
+        if isinstance(content, Message):
+            content = to_typed(content, _FROM_MEMBER)
+        match content:
+            case End():
                 log_event("ended", member=member)
                 return
-            case member, Message({"kind": "fail", "reason": reason, "code": code}):
+            case Failed(reason, code):
                 pool.raise_if_fatal(member, ChildExitError(reason, code))
-            case member, Message({"kind": kind, **fields}) if kind in STATUS_KINDS:
-                log_event(kind, member=member, **fields)
-            case member, Message({"kind": kind, **fields}) as report if (
-                kind == MEASURED
-            ):
-                log_event(kind, member=member, **fields)
-                dispatch(kind, member, report)
-            case member, Message() as message:
+            case Running() | Saved():  # The coordinator has no use for these.
+                log_event(content.kind, member=member, **content.export_fields())
+            case Measured():
+                log_event(content.kind, member=member, **content.export_fields())
+                dispatch(content.kind, member, content)
+            case Message():
                 pool.mark_ready(member)
-                dispatch(message.kind, member, message)
-            case member, str(reason):
+                dispatch(content.kind, member, content)
+            case str(reason):
                 pool.replace_member(member, reason)
                 log_event("gone", member=member, reason=reason)
                 dispatch(LOST, member)

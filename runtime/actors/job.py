@@ -19,7 +19,7 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.queries import members
-from diamond.runtime.actors.messages import MEASURED, NON_FINITE, Message
+from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
@@ -78,19 +78,17 @@ class Job:
             checksums.write()
         return shard
 
-    def evaluate(self, program: Program, state: State, step: int) -> Message:
+    def evaluate(self, program: Program, state: State, step: int) -> Measured:
         """Evaluates `state` and returns the status message for the launcher.
 
         The message's metrics are empty if there is no held-out data.
         """
         data = self.session.data
         examples = data.held_out()
-        report = {"kind": MEASURED, "step": step, "metrics": {}}
         if len(next(iter(examples.values()))) == 0:
-            return Message(report)
+            return Measured(step, {})
         metrics, sites = MeshEngine(program, data).evaluate(state, examples)
-        by_site = {"sites": list(sites)} if sites else {}
-        return Message(report | {"metrics": metrics} | by_site)
+        return Measured(step, metrics, list(sites) or None)
 
     def find_start(self) -> tuple[int, int]:
         """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.
@@ -153,7 +151,7 @@ def read_loss(metrics: Mapping[str, Any], step: int) -> float:
     return loss
 
 
-def report_non_finite(error: NonFiniteError, train: Train) -> Message:
+def report_non_finite(error: NonFiniteError, train: Train) -> NonFinite:
     """Returns the message that asks the coordinator for a rollback.
 
     Raises:
@@ -164,5 +162,4 @@ def report_non_finite(error: NonFiniteError, train: Train) -> Message:
             f"{error}; try a smaller learning rate, or set `clip` or `non_finite`"
         ) from None
     is_state = not isinstance(error, NonFiniteLossError)
-    fields = {"step": error.step, "reason": str(error), "is_state": is_state}
-    return Message({"kind": NON_FINITE, **fields})
+    return NonFinite(error.step, str(error), is_state=is_state)

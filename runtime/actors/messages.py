@@ -1,8 +1,14 @@
-"""Messages between the coordinator and member processes, and their wire format.
+"""What every message between a coordinator and its members is, and its wire format.
+
+Each kind of message is a frozen subclass of `Message`, declared in a `protocol.py`. Its
+fields travel as a JSON object, the *header*, which is followed by its arrays:
 
     4 bytes    length of the JSON part, big-endian
     JSON       [header, [[dtype name, shape], ...]]
     raw bytes  contents of each array, in C order
+
+A connection delivers a `RawMessage`, and its receiver calls `to_typed` once. That
+checks every field against its annotation, so no later code reads a header.
 
 The format avoids pickle, so data read from a socket is never executed. Arrays may have
 any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4. The decoder trusts
@@ -12,9 +18,10 @@ nothing, since the peer may belong to another organization.
 import json
 import math
 import socket
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
+from types import UnionType
+from typing import Any, ClassVar, dataclass_transform, get_args, get_origin
 
 import ml_dtypes
 import numpy as np
@@ -23,12 +30,6 @@ from diamond.runtime.storage.untrusted_json import parse_json
 
 Array = np.ndarray[Any, Any]
 Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of each array
-
-# Message kind with which an idle member asks for work. The value is stored in event
-# logs, so changing it would break the replay of existing runs.
-READY = "sit"
-# Reports of held-out metrics, and of a NaN or infinity from which the run can recover.
-MEASURED, NON_FINITE = "measured", "non_finite"
 
 MAX_HEADER_BYTES = 16 * 2**20
 MAX_HEADER_DEPTH = 32
@@ -48,29 +49,164 @@ DTYPES: dict[str, np.dtype[Any]] = {name: np.dtype(name) for name in _NUMPY_DTYP
 
 
 class MalformedError(ValueError):
-    """Bytes that are no message. The text follows the sender's name."""
+    """A peer sent bytes that are no message. The text follows the sender's name."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"sent a malformed message: {problem}")
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
-    """A JSON header with a payload of host arrays.
+class FieldError(ValueError):
+    """The field `name` of a peer's message is missing, or has a value of another type.
 
-    Attributes:
-        header: JSON-serializable fields, among them a string `kind`. Tuples arrive as
-            lists over a socket.
-        arrays: The payload. It must not be modified after sending.
+    The text follows the sender's name, and does not quote the value.
     """
 
-    header: dict[str, Any]
+    def __init__(self, kind: str, name: str) -> None:
+        super().__init__(f"sent `{kind}` with a wrong `{name}`")
+        self.name = name
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+class Message:
+    """The base of all kinds of message. Every subclass becomes a frozen dataclass.
+
+    The header has the fields in the order of their declaration, by these rules:
+
+    - A field whose default is None is left out as long as its value is None.
+    - A field that is itself a dataclass contributes all its own fields.
+    - A trailing underscore is dropped, so that a key may be a Python keyword.
+
+    Attributes:
+        kind: The name of the class on the wire and in logs.
+        arrays: The payload, in the kinds that declare this field. It must not be
+            modified after sending.
+
+    Example:
+        >>> class Greet(Message, kind="greet"):
+        ...     times: int
+        ...     name: str | None = None
+        >>> Greet(2).header
+        {'kind': 'greet', 'times': 2}
+    """
+
+    kind: ClassVar[str]
+    arrays: Sequence[Array] = ()
+
+    def __init_subclass__(cls, kind: str = "") -> None:
+        if kind:
+            cls.kind = kind
+        dataclass(frozen=True)(cls)
+
+    @property
+    def header(self) -> dict[str, Any]:
+        """The kind and the fields, as they are encoded."""
+        return {"kind": self.kind, **self.export_fields()}
+
+    def export_fields(self) -> dict[str, Any]:
+        """Returns the header without the kind."""
+        values: dict[str, Any] = {}
+        for key, declared in _index_fields(self).items():
+            if is_dataclass(value := getattr(self, declared.name)):
+                values |= {x.name: getattr(value, x.name) for x in fields(value)}
+            elif value is not None or declared.default is not None:
+                values[key] = value
+        return values
+
+    @property
+    def layouts(self) -> Layouts:
+        """The types and shapes of the arrays."""
+        return [(array.dtype.name, array.shape) for array in self.arrays]
+
+    @property
+    def num_bytes(self) -> int:
+        """The total size of the arrays."""
+        return sum(array.nbytes for array in self.arrays)
+
+
+class RawMessage(Message):
+    """A message as a connection delivers it, whose header nobody has checked yet.
+
+    Attributes:
+        values: The header, which has a string under "kind". Tuples arrive as lists.
+    """
+
+    values: dict[str, Any]
     arrays: Sequence[Array] = ()
 
     @property
-    def kind(self) -> str:
-        """The message type, on which receivers dispatch."""
-        return str(self.header["kind"])
+    def kind(self) -> str:  # type: ignore[override]
+        """The kind that the sender claims."""
+        return str(self.values["kind"])
+
+    @property
+    def header(self) -> dict[str, Any]:
+        """The header as it has arrived."""
+        return self.values
+
+
+def index_kinds(*classes: type[Message]) -> dict[str, type[Message]]:
+    """Returns the table of `classes` that `to_typed` takes."""
+    return {cls.kind: cls for cls in classes}
+
+
+def to_typed(message: Message, kinds: Mapping[str, type[Message]]) -> Message:
+    """Returns a raw message as an instance of the class that `kinds` has for it.
+
+    A message that has its class already, as between threads, is returned as it is. So
+    is one of an unknown kind, which its receiver then refuses as out of turn. Keys that
+    the class does not declare are ignored.
+
+    Raises:
+        FieldError: If a field without a default is missing, or a value does not have
+            the declared type. An `int` has to be a count; see `is_count`.
+    """
+    if not isinstance(message, RawMessage) or message.kind not in kinds:
+        return message
+
+    def read(key: str, hint: Any) -> Any:
+        if is_dataclass(hint):  # Its defaults do not apply, since all of it is sent.
+            return hint(*(read(x.name, x.type) for x in fields(hint)))  # type: ignore[operator]
+        if key not in message.values or not _has_type(message.values[key], hint):
+            raise FieldError(message.kind, key)
+        value = message.values[key]
+        return tuple(value) if get_origin(hint) is tuple else value
+
+    cls: Any = kinds[message.kind]
+    values = {
+        declared.name: read(key, declared.type)
+        for key, declared in _index_fields(cls).items()
+        if key in message.values or declared.default is MISSING
+    }
+    if "arrays" in cls.__dataclass_fields__:
+        values["arrays"] = message.arrays
+    typed: Message = cls(**values)
+    return typed
+
+
+def is_count(value: Any, limit: int = 2**53) -> bool:
+    """Returns whether a JSON value is an integer from 0 to `limit`."""
+    return type(value) is int and 0 <= value <= limit
+
+
+def _index_fields(kind: Any) -> dict[str, Field[Any]]:
+    """Returns the fields of a message or its class that go into the header, by key."""
+    return {x.name.rstrip("_"): x for x in fields(kind) if x.name != "arrays"}
+
+
+def _has_type(value: Any, hint: Any) -> bool:
+    """Returns whether a JSON value fits an annotation. No boolean is a number."""
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin is UnionType:
+        return any(_has_type(value, part) for part in parts)
+    if origin is dict:
+        is_dict = type(value) is dict
+        return is_dict and all(_has_type(item, parts[1]) for item in value.values())
+    if origin in (list, tuple):
+        is_list = isinstance(value, list | tuple)
+        return is_list and all(_has_type(item, parts[0]) for item in value)
+    if hint in (int, float):
+        return is_count(value) or type(value) is hint is float
+    return hint is Any or type(value) is hint
 
 
 def encode_message(message: Message) -> list[memoryview]:
@@ -78,10 +214,10 @@ def encode_message(message: Message) -> list[memoryview]:
 
     Example:
         >>> sender, receiver = socket.socketpair()
-        >>> message = Message({"kind": "push"}, [np.arange(3)])
+        >>> message = RawMessage({"kind": "push"}, [np.arange(3)])
         >>> sender.sendall(b"".join(encode_message(message)))
         >>> receive_message(receiver)
-        Message(header={'kind': 'push'}, arrays=[array([0, 1, 2])])
+        RawMessage(values={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     # A dtype's name does not tell its byte order.
@@ -94,7 +230,7 @@ def encode_message(message: Message) -> list[memoryview]:
 
 def receive_message(
     connection: socket.socket, wait_for_bytes: Callable[[], None] = lambda: None
-) -> Message:
+) -> RawMessage:
     """Blocks until a complete message has been read.
 
     Args:
@@ -122,7 +258,7 @@ def receive_message(
 def decode_message(
     read_into: Callable[[memoryview], object],
     check: Callable[[dict[str, Any], Layouts], None],
-) -> Message:
+) -> RawMessage:
     """Reads one message from an untrusted source.
 
     Args:
@@ -135,7 +271,7 @@ def decode_message(
 
     Example:
         >>> import io
-        >>> data = b"".join(encode_message(Message({"kind": "push"}, [np.ones(2)])))
+        >>> data = b"".join(encode_message(RawMessage({"kind": "push"}, [np.ones(2)])))
         >>> decode_message(io.BytesIO(data).readinto, print).arrays
         {'kind': 'push'} [('float64', (2,))]
         [array([1., 1.])]
@@ -154,7 +290,7 @@ def decode_message(
         raise MalformedError(f"its header exceeds {MAX_HEADER_BYTES >> 20} MiB")
     header, layouts = _parse_header(read_array("uint8", [header_bytes]).tobytes())
     check(header, layouts)
-    return Message(header, [read_array(dtype, shape) for dtype, shape in layouts])
+    return RawMessage(header, [read_array(dtype, shape) for dtype, shape in layouts])
 
 
 def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:

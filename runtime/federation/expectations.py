@@ -4,9 +4,11 @@ A site only ever answers, so each message to it determines the ones that may com
 They are checked by their headers, before any memory is taken for their arrays.
 """
 
+import math
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,11 +16,17 @@ import numpy as np
 from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.dsl.diagnostics.wording import shorten
-from diamond.runtime.actors.messages import NON_FINITE, READY, Array, Layouts
-from diamond.runtime.actors.rounds.protocol import SHARE_STATE, Instruction
-from diamond.runtime.federation import protocol
+from diamond.runtime.actors.messages import FieldError, Layouts, Message, is_count
+from diamond.runtime.actors.protocol import End, NonFinite, Saved
+from diamond.runtime.actors.rounds.protocol import Instruction, ShareState
 from diamond.runtime.federation.pieces import Pieces
-from diamond.runtime.federation.protocol import is_count, is_finite
+from diamond.runtime.federation.protocol import (
+    FAILURES,
+    Fail,
+    MetricSums,
+    SiteDone,
+    SiteReady,
+)
 from diamond.runtime.federation.study import Study
 from diamond.runtime.training.metrics import CONVERGED
 
@@ -53,14 +61,15 @@ def _is_saved(value: Any) -> bool:
 
 
 def _is_sketch(value: Any) -> bool:
-    return type(value) is list and len(value) == 2 and all(map(is_finite, value))
+    is_pair = type(value) is list and [*map(type, value)] == [float, float]
+    return is_pair and all(map(math.isfinite, value))
 
 
 EXPECT_READY = Expected(
-    READY,
+    SiteReady.kind,
     {"saved": _is_saved, "held": _is_saved, "digest": accept_any, "start": _is_sketch},
 )
-_EXPECT_FAIL = Expected(protocol.FAIL, {"cause": list(protocol.FAILURES).__contains__})
+_EXPECT_FAIL = Expected(Fail.kind, {"cause": list(FAILURES).__contains__})
 
 
 class Expectations:
@@ -69,7 +78,7 @@ class Expectations:
     def __init__(self, *choices: Expected) -> None:
         self._lock = threading.Lock()
         self._queue: deque[Sequence[Expected]] = deque([choices])
-        self._at_any_time = {protocol.FAIL: _EXPECT_FAIL}
+        self._at_any_time = {Fail.kind: _EXPECT_FAIL}
 
     def __bool__(self) -> bool:
         return bool(self._queue)
@@ -104,16 +113,18 @@ class Expectations:
             value = header[name]
             is_equal = type(value) is type(wanted) and value == wanted
             if not (wanted(value) if callable(wanted) else is_equal):
-                raise ValueError(f"sent `{kind}` with a wrong `{name}`")
+                raise FieldError(kind, name)
         if layouts != expected.layouts:
             raise ValueError(f"sent `{kind}` with other arrays than the plan has")
 
 
-def check_finite(header: Mapping[str, Any], arrays: Sequence[Array]) -> None:
-    """Raises `ValueError` if a checked message has a NaN or an infinity."""
-    numbers = [header.get("loss") or 0.0, *header.get("sums", {}).values()]
+def check_finite(message: Message) -> None:
+    """Raises `ValueError` if a message has a NaN, an infinity or a huge number."""
+    numbers = [*message.sums.values()] if isinstance(message, MetricSums) else []
+    if isinstance(message, SiteDone):
+        numbers.append(message.loss or 0.0)
     is_bounded = all(abs(number) <= MAX_NUMBER for number in numbers)
-    if not (is_bounded and all(np.isfinite(array).all() for array in arrays)):
+    if not (is_bounded and all(np.isfinite(x).all() for x in message.arrays)):
         raise ValueError(NOT_FINITE)
 
 
@@ -135,32 +146,27 @@ class RoundExpectations:
         reports = []
         if instruction.sends_state:
             layouts = study.list_common_layouts(instruction.step)
-            reports.append(Expected(SHARE_STATE, {}, layouts))
+            reports.append(Expected(ShareState.kind, {}, layouts))
         if instruction.saves:
-            reports.append(Expected("saved", step))
+            reports.append(Expected(Saved.kind, step))
         if instruction.evaluates:
-            fields: dict[str, Callable[[Any], bool]]
-            fields = {"count": is_count, "sums": has_sums}
-            reports.append(Expected(protocol.SUMS, step | fields, study.bin_layouts))
-        return [*reports, Expected("end")] if instruction.ends_run else reports
+            fields = {**step, "count": accept_any, "sums": has_sums}
+            reports.append(Expected(MetricSums.kind, fields, study.bin_layouts))
+        return [*reports, Expected(End.kind)] if instruction.ends_run else reports
 
     def expect_non_finite(self) -> Expected:
         """Returns the message with which a site asks for a rollback."""
-        fields: dict[str, Callable[[Any], bool]] = {
-            "step": lambda step: is_count(step, self._study.num_steps),
-            "is_state": lambda value: type(value) is bool,
-        }
-        return Expected(NON_FINITE, fields)
+        is_step = partial(is_count, limit=self._study.num_steps)
+        return Expected(NonFinite.kind, {"step": is_step, "is_state": accept_any})
 
     def expect_done(self, instruction: Instruction) -> Expected:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
-        fields = {"loss": _is_float}
-        if instruction.catches_up:  # It may sit its first round out.
-            fields["loss"] = lambda value: value is None or _is_float(value)
+        # A site that has just caught up may take no part in its first round.
+        fields = {"loss": accept_any if instruction.catches_up else _is_float}
         if self._study.session.regime.may_converge:
             fields[CONVERGED] = lambda value: type(value) is bool
-        return Expected("done", fields, layouts)
+        return Expected(SiteDone.kind, fields, layouts)
 
     def list_batches(self, step: int | None, group: tuple[int, ...]) -> list[Pieces]:
         """Returns the batches of collectives of the zero-based `step`, if any."""

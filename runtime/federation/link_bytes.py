@@ -20,9 +20,10 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.queries.roles import get_partition
 from diamond.runtime.actors.messages import Layouts, Message, encode_message
-from diamond.runtime.actors.rounds.protocol import Instruction, encode_instruction
+from diamond.runtime.actors.rounds.protocol import Instruction, Train
 from diamond.runtime.federation.network import traffic
-from diamond.runtime.federation.pieces import PIECE, Pieces
+from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.protocol import Piece, SiteDone
 
 
 class LinkBytes(NamedTuple):
@@ -118,10 +119,8 @@ def _count_round(num_sites: int, rounds_per_step: float) -> LinkBytes:
     """Counts the instruction that starts a round, and the report that ends it."""
     length = round(1 / rounds_per_step) if rounds_per_step else 0
     given = Instruction(group=tuple(range(num_sites)), shard_ids=(1000,) * length)
-    done = Message({"kind": "done", "loss": math.pi})
-    return _add_network(
-        [_count_header(done)], [_count_header(encode_instruction(given))]
-    )
+    done = SiteDone(loss=math.pi)
+    return _add_network([_count_header(done)], [_count_header(Train(given))])
 
 
 def _count_header(message: Message) -> int:
@@ -132,7 +131,7 @@ def _count_piece(layouts: Layouts) -> int:
     # The pieces of a large model may not fit in this machine's memory.
     empty = [np.empty((0, shape[1]), dtype) for dtype, shape in layouts]
     payload = sum(np.dtype(t).itemsize * math.prod(shape) for t, shape in layouts)
-    return _count_header(Message({"kind": PIECE}, empty)) + payload
+    return _count_header(Piece(empty)) + payload
 
 
 def _add_network(up: Sequence[int], down: Sequence[int]) -> LinkBytes:

@@ -11,14 +11,13 @@ import numpy as np
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.hub.imported import MAX_FILE_BYTES, REQUIRED_FILES
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import is_count
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.paths import is_hidden
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.federation.expectations import Expected
-from diamond.runtime.federation.protocol import FETCH, FILE, is_count
-from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.protocol import Fetch, FilePart, refuse, require
 from diamond.runtime.hub.imported.folder import Listing, digest_model, list_model_files
 from diamond.runtime.storage import files
 
@@ -33,17 +32,17 @@ def mark_scheme(text: str, listing: Listing) -> str:
 def expect_fetch(listing: Listing, token: str = "") -> Expected:
     """Returns a request. It quotes the last piece's token, so that none pile up."""
     fields = {"name": list(listing).__contains__, "start": is_count, "token": token}
-    return Expected(FETCH, fields)
+    return Expected(Fetch.kind, fields)
 
 
-def read_piece(path: Path, start: int) -> Message:
+def read_piece(path: Path, start: int) -> FilePart:
     """Answers a request, or raises `ValueError` with a phrase about the site."""
     try:
         with path.open("rb") as file:
             piece = np.frombuffer(os.pread(file.fileno(), PIECE_BYTES, start), np.uint8)
     except OSError as error:
         raise ValueError(f"cannot get `{path.name}`: {error.strerror}") from error
-    return Message({"kind": FILE, "token": secrets.token_hex(8)}, [piece])
+    return FilePart(secrets.token_hex(8), [piece])
 
 
 def parse_listing(value: Any) -> Listing:
@@ -108,12 +107,12 @@ def _download(link: Link, folder: Path, listing: Listing, note: LogFn) -> None:
         descriptor = files.open_regular(folder, name, os.O_WRONLY | os.O_CREAT)
         with os.fdopen(descriptor, "ab") as file:
             for start in range(file.tell(), size, PIECE_BYTES):
-                request = {"kind": FETCH, "name": name, "start": start, "token": token}
-                link.send(Message(request))
+                link.send(Fetch(name, start, token))
                 piece, length = link.receive(), min(PIECE_BYTES, size - start)
-                fits = list_layouts(piece) == [("uint8", (length,))]
-                require(piece.kind == FILE and fits, f"the storing of another `{name}`")
-                token = str(piece.header.get("token"))[:16]
+                fits = piece.layouts == [("uint8", (length,))]
+                if not (isinstance(piece, FilePart) and fits):
+                    refuse(f"the storing of another `{name}`")
+                token = piece.token[:16]
                 done += file.write(piece.arrays[0].data)
                 if 10 * done // total > 10 * (done - length) // total:
                     note(f"model: got {format_bytes(done)} of {format_bytes(total)}")

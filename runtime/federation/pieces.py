@@ -17,7 +17,6 @@ import numpy as np
 from diamond.compiler.islands.collectives import Contribution, evaluate_collective
 from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 
-PIECE = "piece"  # the kind of their messages, in both directions
 # A piece costs about 150 bytes of headers, and the first one is not overlapped.
 MIN_PIECE_BYTES, NUM_PIECES = 4096, 16
 # It also costs the coordinator a millisecond. Pieces below this size are worth that
@@ -44,7 +43,7 @@ class Pieces:
     A site's *position* is its index within the group.
 
     Args:
-        ops: The `(kind, is_max, pairs)` of each collective, as in a CONTRIBUTE message.
+        ops: The `(kind, is_max, pairs)` of each collective, as in a Contribute message.
         layouts: The type and shape of each operand.
         group_size: Number of sites that take part.
 

@@ -1,34 +1,49 @@
-"""The messages between a site and its coordinator, around those of the rounds.
+"""The messages between a site and its coordinator, before, in and after the rounds.
 
     site sends      coordinator replies
-    HELLO           SCHEME: its text, and digests of plugins, model files and tokenizer
-    FETCH           FILE, with a piece of an imported model that the site lacks
-    SCAN            GATHERED, with every site's statistics or classes (for own files)
-    ROSTER          GATHERED, with every site's keys (this and the next three for masks)
-    SEALS           GATHERED, with the sites' common key, sealed for each
-    MOMENTS         GATHERED, with the total of the tables' masked moments
-    KEYS            nothing; it precedes each READY, and the first "train" has all
-    SUMMARY         GATHERED, with every site's counts and shapes
-    READY           instructions, as in `actors/rounds/protocol.py`, or first a LAP
-                    with the MEANS of each round that the site missed (`mean_log.py`)
-    "end"           FINISH, with the result
-    SEND_MODEL      MODEL or DECLINE, to a site that lacks the result's checkpoint
-    HAS_MODEL       BYE, or SEND_MODEL if the coordinator lacks it
-    MODEL, DECLINE  BYE
+    Hello           Offer, with the scheme and the digests of the files that it needs
+    Fetch           FilePart, with a part of an imported model that the site lacks
+    Scan            Gathered, with every site's statistics or classes
+    RosterKeys      Gathered, with every site's keys (only under masks)
+    Seals           Gathered, with the sites' common key, sealed for each (the same)
+    Moments         Gathered, with the total of the tables' masked moments (the same)
+    Summary         Gathered, with every site's counts and shapes
+    Keys            nothing; under masks, it precedes each SiteReady
+    SiteReady       Train, or first a Lap with the Means of the rounds that it missed
+    Piece           Piece, and for the last piece Results (see `relay.py`)
+    SiteDone        Train for the next round
+    End             Finish, with the result
+    SendModel       Model or Decline, to a site that lacks the result's checkpoint
+    HasModel        Bye, or SendModel if the coordinator lacks the model
+    Model, Decline  Bye
 
-A site that connects again goes from HELLO to READY. FINISH may come at any time after
-READY, and a site may end with FAIL at any time.
+The rounds follow `actors/rounds/protocol.py`, which declares their other messages. A
+site that connects again goes straight from Hello to SiteReady. Finish may come at any
+time after SiteReady, and a site may end with Fail at any time.
+
+Each end decodes what arrives in one place: a site in `site/meter.py`, and the
+coordinator in `coordinator/reception.py`. That ensures the declared types. Whether the
+values are allowed is for `site/guard.py` and `expectations.py` to decide.
 """
 
 import hashlib
-import math
 from collections.abc import Mapping, Sequence
+from dataclasses import field
 from importlib import metadata
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.finding import LegalityError
+from diamond.runtime.actors.messages import (
+    Array,
+    FieldError,
+    Message,
+    index_kinds,
+    to_typed,
+)
+from diamond.runtime.actors.protocol import End, NonFinite, Ready, Saved
+from diamond.runtime.actors.rounds.protocol import TO_MEMBER, Instruct, ShareState
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -38,16 +53,263 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.federation.network.errors import clean_text
 
-HELLO, SCHEME = "hello", "scheme"
-SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
-ROSTER, SEALS, MOMENTS, KEYS = "roster", "seals", "moments", "keys"
-FETCH, FILE = "fetch", "file"
-SUMS = "sums"
-LAP, MEANS = "lap", "means"
-HAS_MODEL, SEND_MODEL = OFFERS = "has model", "send model"
-MODEL, DECLINE = "model", "decline"
-FINISH, BYE, FAIL = "finish", "bye", "fail"
-LEAVE = "leave"  # A site asks that all save and pause after this round. See `leaving`.
+# The kinds of `Question`. They are also the keys under which answers are stored.
+SCAN, SUMMARY = "scan", "summary"
+ROSTER, SEALS, MOMENTS = "roster", "seals", "moments"
+
+
+class Hello(Message, kind="hello"):
+    """A site opens a connection, and names its version of Diamond."""
+
+    version: Any
+
+
+class Offer(Message, kind="scheme"):
+    """The coordinator offers a scheme, which the site may agree to train.
+
+    Attributes:
+        text: The scheme's source.
+        run: The coordinator's random name for this run.
+        format: The run format by whose rules the sites read their data.
+        restarts: How often the run has gone back to describing the data.
+        tokenizer: The digest of the coordinator's tokenizer, if it has one.
+        model: The size and digest of each file of an imported model, if there is one.
+        plugins: The digest of each plugin by its file name. No code is ever sent.
+    """
+
+    text: str
+    run: str
+    format: int = 2
+    restarts: int = 0
+    tokenizer: str | None = None
+    model: Any = None
+    plugins: dict[str, Any] = field(kw_only=True)
+
+
+class Fetch(Message, kind="fetch"):
+    """A site asks for a model's file from byte `start` on, with the latest token."""
+
+    name: str
+    start: int
+    token: str
+
+
+class FilePart(Message, kind="file"):
+    """The coordinator sends some bytes of a file, and a token for the next request."""
+
+    token: str
+    arrays: Sequence[Array] = ()
+
+
+class Question(Message):
+    """The base of the messages in which a site gives a value to learn those of all.
+
+    Attributes:
+        value: The site's own value. Each kind has a check of its own for it.
+        mark: In a summary, a text that changes whenever the site's files do.
+    """
+
+    value: Any
+    mark: str = ""
+
+
+class Scan(Question, kind=SCAN):
+    """A site gives the statistics or the classes that it has found in its files."""
+
+
+class Summary(Question, kind=SUMMARY):
+    """A site gives the counts and the shapes of its examples; see `summaries.py`."""
+
+
+class RosterKeys(Question, kind=ROSTER):
+    """A site gives its public keys for the masks of the tables' moments."""
+
+
+class Seals(Question, kind=SEALS):
+    """Site 0 gives the common key, encrypted for each site. The others give zeros."""
+
+
+class Moments(Question, kind=MOMENTS):
+    """A site gives the masked sums from which the columns' scales are computed."""
+
+
+class Gathered(Message, kind="gathered"):
+    """The coordinator answers a question.
+
+    Attributes:
+        values: The value of every site or, for masked values, only their total.
+        has_changed: Whether the coordinator has recorded a change of this site's data.
+        warnings: What the site's user should know about its data.
+    """
+
+    values: list[Any]
+    has_changed: bool = False
+    warnings: tuple[str, ...] = ()
+
+
+class Keys(Message, kind="keys"):
+    """A site gives fresh public keys for the masks of the coming rounds."""
+
+    offer: list[str]
+
+
+class SiteReady(Ready):
+    """A site asks for work, and says from which states it could go on.
+
+    Attributes:
+        saved: The `[step, history]` of each of its checkpoints; see `record.py`.
+        digest: Its `Study.digest`, which has to equal the coordinator's.
+        start: Its `Study.start_sketch`, which identifies its initial weights.
+        held: The `[step, history]` of a state that it still has in memory, if any.
+    """
+
+    saved: list[list[Any]]
+    digest: Any
+    start: list[float]
+    held: list[list[Any]]
+
+
+class Lap(Message, kind="lap"):
+    """The coordinator announces the means of the rounds that a site has missed.
+
+    Attributes:
+        from_: The `[step, history]` of the site's state to which they apply.
+        to: The step that the site has reached once it has applied them.
+        history: The history to which its state then belongs.
+        reports: Whether the site then sends SiteReady again.
+    """
+
+    from_: Any
+    to: int
+    history: str
+    reports: bool
+
+
+class Means(Message, kind="means"):
+    """The coordinator repeats the results of the exchange of `group` at `step`."""
+
+    step: int
+    group: tuple[int, ...]
+    arrays: Sequence[Array] = ()
+
+
+class Piece(Message, kind="piece"):
+    """A site sends a part of its contribution, or gets a part of the results."""
+
+    arrays: Sequence[Array] = ()
+
+
+class SiteDone(Message, kind="done"):
+    """A site has finished its round. Unlike `Done`, this has no loss of a single step.
+
+    Attributes:
+        converged: Whether a model that learns by sums is done. Other models have None.
+        loss: The round's mean loss, or None if the site has not trained in it.
+        arrays: The site's replica, if the instruction has asked for it.
+    """
+
+    converged: bool | None = None
+    loss: float | None = field(kw_only=True)
+    arrays: Sequence[Array] = ()
+
+
+class MaskedDone(Message, kind="done"):
+    """A site has finished its round, and its only array is the masked mean loss."""
+
+    converged: bool | None = None
+    arrays: Sequence[Array] = ()
+
+
+class MetricSums(Message, kind="sums"):
+    """A site reports each metric's sum over its `count` held-out examples.
+
+    For `auroc`, the arrays count the examples of each class in bins of scores.
+    """
+
+    step: int
+    count: int
+    sums: dict[str, float]
+    arrays: Sequence[Array] = ()
+
+
+class MaskedSums(Message, kind="sums"):
+    """A site reports the same under masks, with the sums as the first array."""
+
+    step: int
+    count: int
+    arrays: Sequence[Array] = ()
+
+
+class Leave(Message, kind="leave"):
+    """A site asks that all save and pause after this round; see `site/leaving.py`."""
+
+
+class Finish(Message, kind="finish"):
+    """The coordinator tells the run's result, without the metrics of single sites.
+
+    Attributes:
+        steps: As in `TrainingResult`, and so are the next four fields.
+        evaluations: The `[step, metrics]` by which the best step was chosen.
+        history: The history of the checkpoint that has the resulting model.
+    """
+
+    steps: int
+    loss: float | None
+    metrics: dict[str, float | None]
+    steps_per_second: float | None
+    best_step: int | None
+    evaluations: list[list[int | dict[str, float | None]]]
+    history: str | None
+
+    @property
+    def result(self) -> dict[str, Any]:
+        """The fields that a site stores as the run's result."""
+        return {key: x for key, x in self.export_fields().items() if key != "history"}
+
+    @property
+    def header(self) -> dict[str, Any]:
+        """The header, in which the kind follows the result."""
+        return self.result | {"kind": self.kind, "history": self.history}
+
+
+class HasModel(Message, kind="has model"):
+    """A site has the final model, whose preprocessing takes `inputs` bytes of JSON."""
+
+    inputs: int
+
+
+class SendModel(Message, kind="send model"):
+    """Either end asks the other for the final model."""
+
+
+class Model(Message, kind="model"):
+    """Either end sends the final model. A site appends its preprocessing as bytes."""
+
+    arrays: Sequence[Array] = ()
+
+
+class Decline(Message, kind="decline"):
+    """Either end says that it cannot send the final model."""
+
+
+class Bye(Message, kind="bye"):
+    """The coordinator needs nothing more from a site."""
+
+
+class Fail(Message, kind="fail"):
+    """A site gives up. Its `cause` is a key of `FAILURES`."""
+
+    cause: str
+
+
+_BOTH_WAYS = index_kinds(Piece, SendModel, Model, Decline)
+FROM_SITE = _BOTH_WAYS | index_kinds(
+    *(Hello, Fetch, Scan, Summary, RosterKeys, Seals, Moments, Keys, SiteReady),
+    *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
+)
+FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
+TO_SITE = _BOTH_WAYS | TO_MEMBER
+TO_SITE |= index_kinds(Offer, FilePart, Gathered, Lap, Means, Finish, Bye)
 
 
 class PolicyError(SetupError):
@@ -122,11 +384,25 @@ def _describe_plugin(
     return f"`{name}` differs from the coordinator's file: use the same one"
 
 
-def is_count(value: Any, limit: int = 2**53) -> bool:
-    """Returns whether a JSON value is an integer from 0 to `limit`."""
-    return type(value) is int and 0 <= value <= limit
+def require(condition: object, request: str) -> None:
+    """Raises `PolicyError` about the coordinator's `request` unless `condition`."""
+    if not condition:
+        refuse(request)
 
 
-def is_finite(value: Any) -> bool:
-    """Returns whether a JSON value is a finite number."""
-    return is_count(value) or (type(value) is float and math.isfinite(value))
+def refuse(request: str) -> NoReturn:
+    """Raises `PolicyError`, since the coordinator has asked for `request`."""
+    raise PolicyError(
+        f"the coordinator asked for {request}, which the scheme does not call for; "
+        "nothing was sent in reply"
+    )
+
+
+def decode_at_site(message: Message) -> Message:
+    """Gives a coordinator's message its class, or raises `PolicyError`."""
+    try:
+        return to_typed(message, TO_SITE)
+    except FieldError as error:
+        is_round = issubclass(TO_SITE[message.kind], Instruct)
+        subject = "a round" if is_round else f"the use of `{message.kind}`"
+        refuse(f"{subject} with a malformed `{error.name}`")

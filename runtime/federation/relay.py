@@ -1,27 +1,27 @@
-"""Carries a batch of collectives in `pieces`, between a site and its coordinator.
+"""Carries a batch of collectives between a site and its coordinator, piece by piece.
 
     site sends      coordinator replies
-    PIECE           PIECE, as soon as the whole group has sent this one
-    its last PIECE  "results" with the last piece, or "regroup" or "rollback"
+    Piece           Piece, as soon as the whole group has sent this one
+    its last Piece  Results with the last piece, or else Regroup or Rollback
 
-Members and `RoundCoordinator` see a CONTRIBUTE message and its reply, as ever. A site
-uses the pieces only once "results" confirms them, so the coordinator's decisions hold.
+`pieces.py` decides where a batch is cut. The member above `PiecewiseLink` and the
+`RoundCoordinator` above `Relay` see one whole contribution and one reply. A site uses
+the pieces only once Results confirms them, so the coordinator can still decide until
+then that the group has to contribute again.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
-
-import numpy as np
 
 from diamond.runtime.actors.coordination import Replies
 from diamond.runtime.actors.messages import Array, Message
-from diamond.runtime.actors.rounds.protocol import CONTRIBUTE, Instruction
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.federation.coordinator.backlog import Backlog
-from diamond.runtime.federation.pieces import PIECE, Pieces
-from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.protocol import Piece, require
 
 WAITING_BYTES = 16 * 2**20  # of memory, for the pieces that await those of slower sites
 
@@ -34,20 +34,20 @@ class PiecewiseLink:
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        self._instruction: dict[str, Any] = {}
+        self._instruction = Instruction()
         self._open: tuple[Pieces, Sequence[Array], int] | None = None
 
     def send(self, message: Message) -> None:
         """Queues a message, or all the pieces of a contribution."""
-        if message.kind != CONTRIBUTE:
+        if not isinstance(message, rounds.Contribute):
             self._link.send(message)
             return
-        group = self._instruction["group"]
-        position = group.index(self._instruction["rank"])
-        pieces = Pieces(message.header["ops"], list_layouts(message), len(group))
+        group = self._instruction.group
+        position = group.index(self._instruction.rank)
+        pieces = Pieces(message.ops, message.layouts, len(group))
         self._open = pieces, message.arrays, position
         for arrays in pieces.split(message.arrays, position):
-            self._link.send(Message({"kind": PIECE}, arrays))
+            self._link.send(Piece(arrays))
 
     def receive(self) -> Message:
         """Returns the next whole message, or raises `PolicyError` for wrong pieces."""
@@ -55,19 +55,33 @@ class PiecewiseLink:
         if self._open is not None:
             (pieces, operands, position), self._open = self._open, None
             replies: list[Sequence[Array]] = []
-            while message.kind in (PIECE, "results"):
+            while isinstance(message, Piece | rounds.Results):
                 expected = pieces.received[len(replies) :][:1]
-                require(expected == [list_layouts(message)], "a mean of other shapes")
+                require(expected == [message.layouts], "a mean of other shapes")
                 replies.append(message.arrays)
-                if message.kind == "results":
+                if isinstance(message, rounds.Results):
                     is_whole = len(replies) == len(pieces.received)
                     require(is_whole, "a mean of other shapes")
-                    results = pieces.join(replies, operands, position)
-                    return Message(message.header, results)
+                    return rounds.Results(pieces.join(replies, operands, position))
                 message = self._link.receive()
-        if message.kind in ("train", "regroup"):
-            self._instruction = message.header
+        if isinstance(message, rounds.Instruct):
+            self._instruction = message.instruction
         return message
+
+
+class Relayed(rounds.Contribute):
+    """A site has sent all `size` bytes of a contribution, piece by piece.
+
+    The relay has evaluated the collectives, so this has neither `ops` nor arrays. It
+    only passes from the transport to the `RoundCoordinator`, and is never encoded.
+    """
+
+    size: int = 0
+
+    @property
+    def num_bytes(self) -> int:
+        """The total size of the pieces, for the log of what the sites have sent."""
+        return self.size
 
 
 @dataclass
@@ -113,15 +127,15 @@ class Relay:
         return upload.pieces.join_shared(upload.answered, upload.replies)
 
     def confirm(self, member: int) -> Message:
-        """Returns the "results" of a complete batch."""
-        return Message({"kind": "results"}, self._uploads[member].latest_reply)
+        """Returns the Results of a complete batch."""
+        return rounds.Results(self._uploads[member].latest_reply)
 
     def forget(self, member: int) -> None:
         """Drops the pieces of a member that has been answered or lost."""
         if upload := self._uploads.pop(member, None):
             upload.backlog.close()
 
-    def add(self, member: int, piece: Message) -> tuple[Replies, Message | None]:
+    def add(self, member: int, piece: Message) -> tuple[Replies, Relayed | None]:
         """Takes a member's next piece.
 
         Returns:
@@ -133,7 +147,7 @@ class Relay:
         pieces, given = upload.pieces, upload.instruction
         index = upload.num_received
         upload.num_received += 1
-        upload.num_bytes += sum(array.nbytes for array in piece.arrays)
+        upload.num_bytes += piece.num_bytes
         upload.backlog.append(piece)
 
         # A late member may still be sending for an earlier attempt or another group.
@@ -149,7 +163,7 @@ class Relay:
             members = [arrived[rank] for rank in given.group]
             uploads = [self._uploads[m].backlog.pop().arrays for m in members]
             for m, arrays in zip(members, pieces.evaluate(index, uploads), strict=True):
-                replies.append((m, Message({"kind": PIECE}, arrays)))
+                replies.append((m, Piece(arrays)))
                 self._uploads[m].latest_reply = arrays
                 if (watched := self._uploads[m].replies) is not None:
                     watched.append(arrays)
@@ -157,6 +171,4 @@ class Relay:
 
         if upload.num_received < len(pieces.sent):
             return replies, None
-        # Without "ops" there is nothing left to evaluate. The array is only counted.
-        header = {"kind": CONTRIBUTE, "attempt": given.attempt, "last": upload.is_last}
-        return [], Message(header, [np.broadcast_to(np.uint8(), upload.num_bytes)])
+        return [], Relayed(given.attempt, upload.is_last, size=upload.num_bytes)

@@ -4,55 +4,37 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from diamond.runtime.federation.protocol import is_count, is_finite
+from diamond.runtime.federation.protocol import Finish
 from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.training.evaluation.evaluations import LoggedMetrics
 from diamond.runtime.training.result import TrainingResult
 
-# What every site is told, which excludes the metrics of other sites.
-RESULT_KEYS = (
-    "steps",
-    "loss",
-    "metrics",
-    "steps_per_second",
-    "best_step",
-    "evaluations",
-)
+_FIELDS = "steps", "loss", "metrics", "steps_per_second", "best_step"
 
 
 def encode_result(
     result: TrainingResult, evaluations: Mapping[int, LoggedMetrics]
 ) -> dict[str, Any]:
     """Returns a result with the evaluations by which its best step was chosen."""
-    fields = {key: getattr(result, key) for key in RESULT_KEYS if key != "evaluations"}
+    fields = {key: getattr(result, key) for key in _FIELDS}
     pairs = [[step, dict(metrics)] for step, metrics in sorted(evaluations.items())]
     return fields | {"evaluations": pairs, "sites": list(result.sites)}
 
 
-def is_result(value: Mapping[str, Any]) -> bool:
+def make_finish(result: Mapping[str, Any], history: str | None) -> Finish:
+    """Returns what every site is told of a result, which omits the metrics by site."""
+    values = {key: result[key] for key in (*_FIELDS, "evaluations")}
+    return Finish(**values, history=history)
+
+
+def is_sound(finish: Finish) -> bool:
     """Returns whether a coordinator's result is safe to store and to print."""
-
-    def is_number(x: Any) -> bool:
-        return x is None or type(x) is float or is_finite(x)
-
-    def are_metrics(metrics: Any) -> bool:
-        return all(name.isprintable() and is_number(x) for name, x in metrics.items())
-
-    try:
-        return (
-            is_count(value["steps"], 2**31 - 1)
-            and (
-                value["best_step"] is None
-                or is_count(value["best_step"], value["steps"])
-            )
-            and all(map(is_number, (value["loss"], value["steps_per_second"])))
-            and are_metrics(value["metrics"])
-            and all(
-                is_count(step) and are_metrics(x) for step, x in value["evaluations"]
-            )
-        )
-    except (TypeError, ValueError, KeyError, AttributeError):
-        return False
+    pairs: list[Any] = [[finish.steps, finish.metrics], *finish.evaluations]
+    return (
+        (finish.best_step or 0) <= finish.steps < 2**31
+        and all([*map(type, pair)] == [int, dict] for pair in pairs)
+        and all(name.isprintable() for _, metrics in pairs for name in metrics)
+    )
 
 
 def get_model_step(result: Mapping[str, Any]) -> int:

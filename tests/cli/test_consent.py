@@ -16,12 +16,12 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors import messages
-from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
-from diamond.runtime.federation.protocol import DeclinedError
+from diamond.runtime.federation.protocol import DeclinedError, Piece
 from diamond.runtime.federation.record import SiteFile, read_site_file
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
@@ -58,7 +58,7 @@ def converse(study, script):
 
 def test_the_log_has_a_message_before_it_leaves(tmp_path, call, monkeypatch):
     log, seen = tmp_path / "audit.jsonl", []
-    message = Message({"kind": "piece"}, [np.arange(9)])
+    message = Piece([np.arange(9)])
     data = b"".join(encode_message(message))
     connection = SimpleNamespace(
         num_sent_bytes=0, send=lambda _: seen.append(log.read_text())
@@ -333,4 +333,4 @@ def test_a_site_stops_if_the_coordinator_loses_its_tokenizer(tmp_path, monkeypat
     site, offer = checked[-1]
     check(site, offer)
     with pytest.raises(SetupError, match="no longer has the same tokenizer"):
-        check(site, Message({**offer.header, "tokenizer": None}))
+        check(site, replace(offer, tokenizer=None))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import Message, RawMessage
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.federation.network.site import Connection, enroll
 from tests.helpers.hubs import allow, serving
@@ -32,7 +32,7 @@ def run_site(folder, invitation):
         for line in sys.stdin:
             count, size = map(int, line.split())
             for _ in range(count):
-                link.send(Message({"kind": "echo"}, [np.ones(size, np.uint8)]))
+                link.send(RawMessage({"kind": "echo"}, [np.ones(size, np.uint8)]))
                 assert link.receive().arrays[0].sum() == size
             print(link.num_sent_bytes, flush=True)
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.transports.processes import (
     SOCKET_ENV,
     connect_to_coordinator,
@@ -14,7 +14,7 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 
 
 def echo(member, link):
-    link.send(Message({"kind": "pid", "pid": os.getpid(), "parent": os.getppid()}))
+    link.send(RawMessage({"kind": "pid", "pid": os.getpid(), "parent": os.getppid()}))
     while True:
         message = link.receive()
         match message.header.get("kind"):
@@ -30,11 +30,11 @@ def echo(member, link):
                 link.send(message)
             case "look up":
                 value = os.environ.get(message.header["name"])
-                link.send(Message({"kind": "value", "value": value}))
+                link.send(RawMessage({"kind": "value", "value": value}))
             case "fork":  # as a loader of data does, whose workers inherit the socket
                 descriptor = int(os.environ[SOCKET_ENV])
                 child = subprocess.Popen(["sleep", "600"], pass_fds=[descriptor])
-                link.send(Message({"kind": "pid", "pid": child.pid}))
+                link.send(RawMessage({"kind": "pid", "pid": child.pid}))
             case _:
                 link.send(message)
 

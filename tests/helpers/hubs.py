@@ -7,13 +7,13 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.network.site import Connection, enroll
 
 TIMEOUT = 60.0  # Only a failing test waits for it.
-HELLO = Message({"kind": "hello"})
+HELLO = RawMessage({"kind": "hello"})
 
 
 def allow(*_):

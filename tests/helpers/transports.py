@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import Message, RawMessage
 
 ECHO = ["-P", str(Path(__file__).with_name("echo_member.py"))]
 TIMEOUT = 300  # seconds after which a test counts as hung
@@ -42,7 +42,7 @@ def hear(transport):
 
 
 def ask(transport, member, **head):
-    transport.send(member, Message(head))
+    transport.send(member, RawMessage(head))
     speaker, message = hear(transport)
     assert speaker == member
     return message.header

@@ -4,6 +4,11 @@ A peer of another build reads these, and a site's audit log has their digests. A
 that an older peer would misread needs a new `rpc.PROTOCOL_VERSION`.
 """
 
+import io
+
+from diamond.runtime.actors.messages import decode_message, encode_message
+from diamond.runtime.federation.protocol import decode_at_site
+
 _INSTRUCTION = (
     '"attempt": 1, "group": [0, 1], "rank": 1, "clock": 0, "step": 0, '
     '"shard_ids": [1, 3], "newcomers": [], "restores": true, "receives_state": false, '
@@ -95,3 +100,14 @@ TO_SERVER_MEMBER = (
     '{"kind": "train", "shard_id": 5, "step": 2}',
     '{"kind": "evaluate", "step": 2, "ends": false}',
 )
+
+
+def transmit(message):
+    """Returns a message as a connection delivers it."""
+    data = io.BytesIO(b"".join(encode_message(message)))
+    return decode_message(data.readinto, lambda header, layouts: None)
+
+
+def deliver(message):
+    """Returns a coordinator's message as a site's lowest link hands it on."""
+    return decode_at_site(transmit(message))

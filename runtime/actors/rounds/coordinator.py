@@ -9,6 +9,7 @@ adopt the state of an up-to-date member, the *leader*, as new members do.
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from diamond.runtime.actors.coordination import (
     STARTUP_GRACE_SECONDS,
@@ -16,16 +17,15 @@ from diamond.runtime.actors.coordination import (
     Replies,
 )
 from diamond.runtime.actors.decisions import Decisions
-from diamond.runtime.actors.messages import MEASURED, NON_FINITE, READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Measured, NonFinite, Ready
 from diamond.runtime.actors.roster import Roster
 from diamond.runtime.actors.rounds import protocol
-from diamond.runtime.actors.rounds.protocol import Instruction, encode_instruction
+from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.stragglers import StragglerPolicy
 from diamond.runtime.actors.rounds.witnesses import StateTransfers
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import CONVERGED
-
-_ROLLBACK = Message({"kind": "rollback"})
 
 
 class RoundCoordinator:
@@ -69,7 +69,7 @@ class RoundCoordinator:
         self._spares: set[int] = set()  # ready members without a rank
         self._roster = Roster(self._config.num_ranks, has_sites=self._config.has_sites)
         self._group: list[int] = []  # in rank order, and empty until training starts
-        self._arrived: dict[int, Message] = {}  # the group's unanswered messages
+        self._arrived: dict[int, Any] = {}  # the group's unanswered Contribute or Done
         self._is_exchange_due = False  # whether the round has collectives left
         self._deferred: list[int] = []  # late members waiting for the next round
         self._late: set[int] = set()  # group members with work from an earlier round
@@ -77,7 +77,9 @@ class RoundCoordinator:
         self._transfers = StateTransfers()
         self._finishers: dict[int, Message] = {}  # candidates for the final checkpoint
         self._wait_start = math.inf  # time at which the pending timeout started
-        return self._reply((member, _ROLLBACK) for member in sorted(self._blocked))
+        return self._reply(
+            (member, protocol.Rollback()) for member in sorted(self._blocked)
+        )
 
     @property
     def step(self) -> int:
@@ -97,36 +99,41 @@ class RoundCoordinator:
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
         """Handles a message, and returns the replies that it unblocks."""
-        if message.kind == protocol.SHARE_STATE:
+        if isinstance(message, protocol.ShareState):
             states = self._transfers.add(member, message.arrays)
-            return self._reply((m, Message({"kind": "state"}, x)) for m, x in states)
-        if message.kind == MEASURED:
+            return self._reply((m, protocol.AdoptState(x)) for m, x in states)
+        if isinstance(message, Measured):
             stops = self._decisions.must_return(message, self.step)
             is_training = self._group and not self._finishers
             return self._reset() if stops and is_training else []
         self._blocked.add(member)
-        if message.kind == READY:
+        if isinstance(message, Ready):
             self._spares.add(member)
             if self._group:
                 return []
             self._wait_start = min(self._wait_start, now)
             return self._try_start(now)
         if member not in self._roster:  # it was busy when the others rolled back
-            return self._reply([(member, _ROLLBACK)])
-        if message.kind == NON_FINITE:
+            return self._reply([(member, protocol.Rollback())])
+        if isinstance(message, NonFinite):
             self._decisions.must_return(message, self.step)
             return self._reset()
         self._stragglers.record_arrival(member, now)
         if member not in self._group:
             self._deferred.append(member)
             return []
-        is_contribution = message.kind == protocol.CONTRIBUTE
-        if is_contribution and message.header["attempt"] != self._round.attempt:
+        if (
+            isinstance(message, protocol.Contribute)
+            and message.attempt != self._round.attempt
+        ):
             return self._regroup([member])
         self._arrived[member] = message
         # The grace period starts once a quorum of up-to-date members has arrived.
         num_on_time = len(self._arrived.keys() - self._late)
-        if is_contribution and num_on_time == self._config.quorum:
+        if (
+            isinstance(message, protocol.Contribute)
+            and num_on_time == self._config.quorum
+        ):
             self._wait_start = min(self._wait_start, now)
         return self._try_answer_group(now)
 
@@ -201,7 +208,7 @@ class RoundCoordinator:
         if not self._is_exchange_due:
             return self._finish_round(arrived, now)
         contributions = [arrived[member] for member in self._group]
-        if contributions[0].header["last"]:
+        if contributions[0].last:
             # After the last collective, a member's work survives the member's loss.
             self._commit_shards()
             self._is_exchange_due = False
@@ -217,8 +224,8 @@ class RoundCoordinator:
             for member in self._roster.keys() - self._group:
                 self._missed_shards[member] += shard_ids
 
-    def _finish_round(self, reports: dict[int, Message], now: float) -> Replies:
-        """Logs the round, given each member's "done" message, and starts the next."""
+    def _finish_round(self, reports: dict[int, protocol.Done], now: float) -> Replies:
+        """Logs the round, given each member's Done message, and starts the next."""
         # Late members have contributed their work, but their replicas are outdated.
         up_to_date = [m for m in self._group if m not in self._late]
         if len(up_to_date) < self._config.num_witnesses:
@@ -227,9 +234,9 @@ class RoundCoordinator:
         ranks = self._roster.get_ranks(self._group)
         late = self._roster.get_ranks(m for m in self._group if m in self._late)
         step = self._ledger.step
-        losses = [reports[m].header["losses"] for m in self._group]
+        losses = [reports[m].losses for m in self._group]
         self._log_event("met", step=step, places=ranks, late=late, losses=losses)
-        if any(report.header.get(CONVERGED) for report in reports.values()):
+        if any(report.converged for report in reports.values()):
             self._decisions.converge(self._ledger.end_early())
             self._log_event(CONVERGED, step=step)
         mean = protocol.average_replicas([reports[m] for m in up_to_date], self._config)
@@ -265,7 +272,7 @@ class RoundCoordinator:
                 step = max(step, decisions.num_steps)
             due = decisions.plan(previous.step, step, ends_run=True)
             final = replace(base, step=step, ends_run=True, **due)
-            self._finishers = dict.fromkeys(up_to_date, encode_instruction(final, mean))
+            self._finishers = dict.fromkeys(up_to_date, protocol.Train(final, mean))
             self._group = list(up_to_date)
             return self._instruct_finisher()
 
@@ -320,8 +327,7 @@ class RoundCoordinator:
                 catches_up=member in newcomers and member not in receivers,
                 sends_state=member in witnesses,
             )
-            arrays = mean if has_duties else ()
-            replies[member] = encode_instruction(instruction, arrays)
+            replies[member] = protocol.Train(instruction, mean if has_duties else ())
         # Late members that have already contributed must do so again for this group.
         contributors = [
             m for m in self._late & self._blocked if m not in self._transfers
@@ -387,8 +393,7 @@ class RoundCoordinator:
         """Tells `members` to contribute again, for the current group and clock."""
         base = replace(self._round, clock=self._exchange_clock)
         return self._reply(
-            (m, encode_instruction(replace(base, rank=self._roster[m]), kind="regroup"))
-            for m in members
+            (m, protocol.Regroup(replace(base, rank=self._roster[m]))) for m in members
         )
 
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:

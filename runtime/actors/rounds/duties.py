@@ -13,7 +13,8 @@ import numpy as np
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.job import Job
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Ready, Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.state_transfer import (
     broadcast_to_members,
@@ -34,8 +35,8 @@ class Duties(Protocol):
     def trial_batch(self) -> Batch:
         """A batch for steps whose result is not used."""
 
-    def announce(self) -> Message:
-        """Returns the READY message, with which a member asks for a rank."""
+    def announce(self) -> Ready:
+        """Returns the message with which a member asks for a rank."""
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard. Another thread may call this."""
@@ -80,9 +81,9 @@ class SharedDuties:
         """The first batch shard."""
         return self._job.read_shard(0)
 
-    def announce(self) -> Message:
+    def announce(self) -> Ready:
         """Asks for any rank."""
-        return Message({"kind": READY})
+        return Ready()
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard of any rank."""
@@ -129,6 +130,6 @@ class SharedDuties:
                 instruction.best_step,
                 instruction.left_out,
             )
-            yield Message({"kind": "saved", "step": step})
+            yield Saved(step)
         if instruction.evaluates:
             yield self._job.evaluate(program, state, step)

@@ -20,7 +20,8 @@ from diamond.compiler.islands.server import set_schedule_step
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.job import read_loss, report_non_finite
-from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.messages import Array, Message, to_typed
+from diamond.runtime.actors.protocol import End
 from diamond.runtime.actors.rounds import protocol
 from diamond.runtime.actors.rounds.duties import Duties
 from diamond.runtime.actors.rounds.protocol import Instruction
@@ -34,7 +35,6 @@ from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data import Batch, Prefetcher
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.engine import Backend, Outputs, Wrapper
-from diamond.runtime.training.metrics import CONVERGED
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError
 from diamond.runtime.training.stack import wrap_engine
@@ -97,7 +97,7 @@ class RoundMember:
             except NonFiniteError as error:
                 self._is_current = False
                 self._link.send(report_non_finite(error, program.scheme.train))
-                while self._link.receive().kind != "rollback":
+                while self._link.receive().kind != protocol.Rollback.kind:
                     pass
             self._is_current = False
             del self._state  # free device memory before reinitializing
@@ -106,25 +106,27 @@ class RoundMember:
         """Executes one instruction per round, until an instruction ends the run."""
         message = self._receive()
         while True:
-            instruction = self._instruction = protocol.decode_instruction(message)
+            assert isinstance(message, protocol.Train)
+            instruction = self._instruction = message.instruction
             mean = message.arrays
             if instruction.catches_up or (instruction.restores and instruction.step):
                 del self._state  # free device memory before loading
                 self._state = self._duties.restore(instruction)
             if instruction.receives_state:
                 message = self._receive()
-                if message.kind != "state":
+                if not isinstance(message, protocol.AdoptState):
                     continue  # the sender was lost, and this is a new instruction
                 self._state = self._duties.import_state(self._state, message.arrays)
             self._is_current = True
             if instruction.sends_state:
-                shared = self._duties.export_state(self._state)
-                self._link.send(Message({"kind": protocol.SHARE_STATE}, shared))
+                self._link.send(
+                    protocol.ShareState(self._duties.export_state(self._state))
+                )
             if instruction.saves or instruction.evaluates:
                 for report in self._duties.report(self._state, instruction, mean):
                     self._link.send(report)
             if instruction.ends_run:
-                self._link.send(Message({"kind": "end"}))
+                self._link.send(End())
                 return
             self._train_round(instruction)
             message = self._receive()
@@ -157,10 +159,7 @@ class RoundMember:
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
-        header: dict[str, object] = {"kind": "done", "losses": losses}
-        if (is_done := engine.is_done(self._state)) is not None:
-            header[CONVERGED] = is_done
-        self._link.send(Message(header, replica))
+        self._link.send(protocol.Done(losses, engine.is_done(self._state), replica))
         self._ahead.end_round(self._state, self._instruction.group)
 
     def _sit_out(self, num_steps: int) -> None:
@@ -221,10 +220,10 @@ class RoundMember:
 
     def _receive(self) -> Message:
         """Returns the coordinator's next message, raising if it is an interruption."""
-        message = self._link.receive()
-        if message.kind == "rollback":
+        message = to_typed(self._link.receive(), protocol.TO_MEMBER)
+        if isinstance(message, protocol.Rollback):
             raise RollbackError
-        if message.kind == "regroup":
-            self._instruction = protocol.decode_instruction(message)
+        if isinstance(message, protocol.Regroup):
+            self._instruction = message.instruction
             raise GroupChangedError
         return message

@@ -5,19 +5,22 @@ local steps up to and including the next step with collectives across members. T
 members that take part in these collectives are the round's *group*.
 
     member sends    coordinator replies
-    READY           "train" with an `Instruction`, once the member has a rank
-    CONTRIBUTE      "results" of the collectives, once the whole group has contributed,
-                    or "regroup" if the group has changed and must contribute again
-    "done"          "train" for the next round, once the whole group is done
-    SHARE_STATE     nothing, but forwards the arrays to late and new members as "state"
-    MEASURED        nothing
-    NON_FINITE      "rollback"
+    Ready           Train with an `Instruction`, once the member has a rank
+    Contribute      Results of the collectives, once the whole group has contributed,
+                    or Regroup if the group has changed and must contribute again
+    Done            Train for the next round, once the whole group is done
+    ShareState      nothing, but late and new members get the arrays as AdoptState
+    Measured        nothing
+    NonFinite       Rollback
 
-Any reply may be "rollback" instead. The member then discards its state and sends READY.
+Any reply may be Rollback instead. The member then discards its state and sends Ready.
+`actors/protocol.py` declares the messages that the members of a server send too. The
+kinds are stored in event logs, so a change would break the replay of existing runs.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -26,11 +29,8 @@ from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.queries.members import count_witnesses, find_outer_replicas
 from diamond.dsl.vocabulary.queries.roles import get_partition
 from diamond.runtime.actors.ledger import LockstepLedger, ShardLedger
-from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.messages import Array, Message, index_kinds
 from diamond.runtime.actors.rounds.witnesses import take_medians
-
-# These values are stored in event logs, so changing them would break existing replays.
-CONTRIBUTE, SHARE_STATE = "meet", "give"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class Instruction:
         saves: Whether to write a checkpoint on behalf of all members.
         evaluates: Whether to evaluate on behalf of all members.
         ends_run: Whether to exit instead of training.
-        sends_replica: Whether to attach the model to "done" if replicas can differ, so
+        sends_replica: Whether to attach the model to Done if replicas can differ, so
             that their mean can be saved or evaluated.
         best_step: A checkpoint that the save must not rotate out.
         left_out: Batches skipped after rollbacks, to be saved with the state.
@@ -131,69 +131,112 @@ class Instruction:
     catches_up: bool = False
 
 
-def encode_instruction(
-    instruction: Instruction, arrays: Sequence[Array] = (), kind: str = "train"
-) -> Message:
-    """Packs an instruction into a message.
+class Instruct(Message):
+    """The base of the two messages that carry an instruction.
 
-    Args:
-        instruction: Becomes the message's header.
-        arrays: Mean of the replicas, for a recipient that saves or evaluates.
-        kind: "train" for a new round, or "regroup" to restart the collectives.
+    Attributes:
+        instruction: What the recipient has to do.
+        arrays: The mean of the replicas, for a recipient that saves or evaluates.
+        history: In a served run, the name of the current start of training; see
+            `federation/record.py`.
+        keys: Under masks, the offers of all sites, in the first round of a history.
+            `federation/masks/keys.py` checks them.
     """
-    # `asdict` would copy the group rank by rank, for each of its members.
-    values = {x.name: getattr(instruction, x.name) for x in fields(Instruction)}
-    return Message({"kind": kind, **values}, arrays)
+
+    instruction: Instruction
+    arrays: Sequence[Array] = ()
+    history: str | None = None
+    keys: Any = None
 
 
-def decode_instruction(message: Message) -> Instruction:
-    """Inverts `encode_instruction`.
+class Train(Instruct, kind="train"):
+    """The coordinator starts a new round."""
 
-    Example:
-        >>> instruction = Instruction(group=(0, 1), clock=8, shard_ids=(16, 18))
-        >>> decode_instruction(encode_instruction(instruction)) == instruction
-        True
+
+class Regroup(Instruct, kind="regroup"):
+    """The group has changed, so the member must repeat the collectives of its step."""
+
+
+class Contribute(Message, kind="meet"):
+    """The member sends its inputs to a batch of collectives.
+
+    Attributes:
+        attempt: The `Instruction.attempt` of the group that they were computed for.
+        last: Whether this is the step's last batch of collectives.
+        ops: The `(kind, is_max, pairs)` of each collective, as in a `Contribution`.
+        arrays: The operand of each collective.
     """
-    values = {field.name: message.header[field.name] for field in fields(Instruction)}
-    # JSON has turned the tuples into lists.
-    for name in ("group", "shard_ids", "newcomers", "left_out"):
-        values[name] = tuple(values[name])
-    return Instruction(**values)
+
+    attempt: int
+    last: bool
+    ops: tuple[Any, ...] = ()
+    arrays: Sequence[Array] = ()
+
+
+class Results(Message, kind="results"):
+    """The coordinator answers a contribution with the result of each collective."""
+
+    arrays: Sequence[Array] = ()
+
+
+class Done(Message, kind="done"):
+    """The member has finished its round.
+
+    Attributes:
+        losses: The loss of each of its steps.
+        converged: Whether a model that learns by sums is done. Other models have None.
+        arrays: The member's replica, if the instruction has asked for it.
+    """
+
+    losses: list[float]
+    converged: bool | None = None
+    arrays: Sequence[Array] = ()
+
+
+class ShareState(Message, kind="give"):
+    """An up-to-date member sends its state, for the late and the new members."""
+
+    arrays: Sequence[Array] = ()
+
+
+class AdoptState(Message, kind="state"):
+    """The coordinator passes a shared state on to a late or a new member."""
+
+    arrays: Sequence[Array] = ()
+
+
+class Rollback(Message, kind="rollback"):
+    """The run goes back to its latest checkpoint."""
+
+
+FROM_MEMBER = index_kinds(Contribute, Done, ShareState)
+TO_MEMBER = index_kinds(Train, Regroup, Results, AdoptState, Rollback)
 
 
 def encode_contributions(
     contributions: Sequence[Contribution], attempt: int, is_last: bool
-) -> Message:
-    """Packs a member's inputs to a batch of collectives into a message.
-
-    Args:
-        contributions: One entry per collective.
-        attempt: `Instruction.attempt` of the group they were computed for.
-        is_last: Whether this is the step's last batch of collectives.
-    """
-    ops = [(c.kind, c.is_max, c.pairs) for c in contributions]
-    header = {"kind": CONTRIBUTE, "attempt": attempt, "last": is_last, "ops": ops}
-    return Message(header, [c.operand for c in contributions])
+) -> Contribute:
+    """Packs a member's inputs to a batch of collectives into a message."""
+    ops = tuple((c.kind, c.is_max, c.pairs) for c in contributions)
+    return Contribute(attempt, is_last, ops, [c.operand for c in contributions])
 
 
-def evaluate_contributions(messages: Sequence[Message]) -> list[Message]:
-    """Maps a group's CONTRIBUTE messages to "results" replies, both in rank order."""
-    if "ops" not in messages[0].header:  # The transport has answered them in pieces.
-        return [Message({"kind": "results"})] * len(messages)
+def evaluate_contributions(messages: Sequence[Contribute]) -> list[Results]:
+    """Returns the results for each member of a group. Both lists are in rank order."""
     results: list[list[Array]] = [[] for _ in messages]  # [member][collective]
-    # All members run the same step, so any of the headers describes the collectives.
-    ops = messages[0].header["ops"]
+    # All members run the same step, so any of the messages describes the collectives.
+    ops = messages[0].ops
     operands_by_op = zip(*(message.arrays for message in messages), strict=True)
     for (kind, is_max, json_pairs), operands in zip(ops, operands_by_op, strict=True):
         pairs = tuple((source, target) for source, target in json_pairs)
         contributions = [Contribution(kind, x, is_max, pairs) for x in operands]
         for member_index, result in enumerate(evaluate_collective(contributions)):
             results[member_index].append(result)
-    return [Message({"kind": "results"}, arrays) for arrays in results]
+    return [Results(arrays) for arrays in results]
 
 
 def average_replicas(messages: Sequence[Message], config: RoundConfig) -> list[Array]:
-    """Averages the models of "done" messages in float64, or takes their medians."""
+    """Averages the models of Done messages in float64, or takes their medians."""
     if config.num_witnesses > 1:
         return take_medians([message.arrays for message in messages])
     return [

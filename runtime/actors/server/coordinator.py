@@ -1,15 +1,8 @@
 """The parameter server's side of the protocol with the member processes.
 
-    member sends    server replies
-    READY           "train" with a batch shard id and the model, as soon as the
-                    scheduler allows it, or "evaluate" with the model to evaluate
-    "pull"          the next chunk of the model, if it is sent in several chunks
-    "push"          as for READY, after handling the attached gradient
-    NON_FINITE      as for READY, after rolling back to the latest checkpoint
-    MEASURED        nothing
-
-Members hold no state that others depend on. Losing one costs only the gradient it was
-computing, and its replacement starts like any other member.
+`protocol.py` lists the messages. Members hold no state that others depend on. Losing
+one costs only the gradient it was computing, and its replacement starts like any other
+member.
 
 Event names and keys are part of the on-disk log format (see `journal`), in which
 "place" means rank and "lot" means batch shard id.
@@ -27,9 +20,11 @@ from diamond.runtime.actors.coordination import (
 )
 from diamond.runtime.actors.decisions import Decisions
 from diamond.runtime.actors.job import Job, report_non_finite
-from diamond.runtime.actors.messages import MEASURED, NON_FINITE, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.actors.roster import Roster
 from diamond.runtime.actors.server.model import ServerModel
+from diamond.runtime.actors.server.protocol import Compute, Evaluate, Gradient, Pull
 from diamond.runtime.actors.server.schedulers import make_scheduler
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.skipped_batches import NonFiniteError
@@ -94,18 +89,18 @@ class ServerCoordinator:
         return self._scheduler.version // self._scheduler.updates_per_step
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
-        """Answers a pull, or handles a push or READY and marks the member as idle."""
-        if message.kind == "pull":
+        """Answers a pull, or handles a push or Ready and marks the member as idle."""
+        if isinstance(message, Pull):
             return [(member, self._serve_pull(member))]
-        if message.kind == MEASURED:
+        if isinstance(message, Measured):
             if self._decisions.must_return(message, self.step) and not self._has_ended:
                 self._return_to_checkpoint()
             return []
         assignment = self._assignments.pop(member, None)
         if assignment is not None and not assignment.is_void:
-            if message.kind != NON_FINITE:
+            if isinstance(message, Gradient):
                 self._handle_push(member, assignment, message)
-            elif not self._has_ended:
+            elif isinstance(message, NonFinite) and not self._has_ended:
                 self._decisions.must_return(message, self.step)
                 self._return_to_checkpoint()
         if not self._has_started:
@@ -188,9 +183,8 @@ class ServerCoordinator:
             self._log_event("saved", step=self.step)
         if ends_run or due["evaluates"]:
             # If evaluations take longer than their period, only the newest is kept.
-            header = {"kind": "evaluate", "step": self.step, "ends": ends_run}
             leaves = self._model.read_eval_leaves() if due["evaluates"] else ()
-            self._queued_evaluation = Message(header, leaves)
+            self._queued_evaluation = Evaluate(self.step, ends_run, leaves)
 
     def _assign_work(self) -> Replies:
         """Gives the queued evaluation and new batch shards to idle members."""
@@ -223,15 +217,11 @@ class ServerCoordinator:
         assignment = self._assignments[member]
         chunk = self._model.wire_format.pull_chunks[len(assignment.versions)]
         assignment.versions.append(self._scheduler.version)
-        header = {
-            "kind": "train",
-            "shard_id": assignment.shard_id,
-            "step": assignment.step,
-        }
-        return Message(header, [self._model.leaves[index] for index in chunk])
+        leaves = [self._model.leaves[index] for index in chunk]
+        return Compute(assignment.shard_id, assignment.step, leaves)
 
     def _handle_push(
-        self, member: int, assignment: _Assignment, message: Message
+        self, member: int, assignment: _Assignment, message: Gradient
     ) -> None:
         """Queues a gradient for the next update, unless the scheduler rejects it."""
         rank = self._roster[member]
@@ -242,7 +232,7 @@ class ServerCoordinator:
         is_accepted = scheduler.accept(rank, version)
         if is_accepted:
             push = Push(message.arrays, assignment.model, staleness, rank)
-            self._pushes[assignment.shard_id] = push, message.header["loss"]
+            self._pushes[assignment.shard_id] = push, message.loss
         self._log_event(
             "pushed" if is_accepted else "dropped",
             step=self.step,

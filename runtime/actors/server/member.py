@@ -3,7 +3,7 @@
 A member repeatedly pulls the model, computes the gradient of one batch shard, and
 pushes it in compressed form. It also evaluates the model on request. The optimizer runs
 on the server, so the only training state that a member carries between pushes is its
-error feedback residual. See `coordinator` for the messages.
+error feedback residual. See `protocol` for the messages.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,15 @@ from diamond.compiler.islands.wire_format import WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.job import Job, read_loss, report_non_finite
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, to_typed
+from diamond.runtime.actors.protocol import End, Ready
+from diamond.runtime.actors.server.protocol import (
+    TO_MEMBER,
+    Compute,
+    Evaluate,
+    Gradient,
+    Pull,
+)
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data import Batch
 from diamond.runtime.training.skipped_batches import NonFiniteError
@@ -51,31 +59,29 @@ class ServerMember:
             RunError: If a loss is NaN or infinite, and the scheme says to stop then.
         """
         state, residual = self._init_state()
-        link.send(Message({"kind": READY}))
+        link.send(Ready())
         while True:
-            message = link.receive()
-            request = message.header
-            arrays = list(message.arrays)
-            if request["kind"] == "evaluate":
+            request = to_typed(link.receive(), TO_MEMBER)
+            arrays = list(request.arrays)
+            if isinstance(request, Evaluate):
                 if arrays:
                     state = self._load_model(state, arrays)
                     program = self._island.program
-                    link.send(job.evaluate(program, state, request["step"]))
-                link.send(Message({"kind": "end" if request["ends"] else READY}))
+                    link.send(job.evaluate(program, state, request.step))
+                link.send(End() if request.ends else Ready())
                 continue
+            assert isinstance(request, Compute)
             # The request came with the first chunk. Only `hogwild` has further chunks.
             for _ in self._wire_format.pull_chunks[1:]:
-                link.send(Message({"kind": "pull"}))
+                link.send(Pull())
                 arrays += link.receive().arrays
             state = self._load_model(state, arrays)
-            shard_id = request["shard_id"]
-            shard = job.read_to_train(shard_id)
+            shard = job.read_to_train(request.shard_id)
             state, residual, metrics, push = self._compute_push(
-                shard, state, residual, shard_id
+                shard, state, residual, request.shard_id
             )
             try:
-                loss = read_loss(metrics, request["step"])
-                link.send(Message({"kind": "push", "loss": loss}, push))
+                link.send(Gradient(read_loss(metrics, request.step), push))
             except NonFiniteError as error:
                 link.send(report_non_finite(error, job.session.scheme.train))
                 residual = self._wire_format.init_residual()

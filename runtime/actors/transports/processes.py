@@ -26,11 +26,14 @@ from diamond.runtime.supervisor.workers import kill_process, start_process
 # Environment variables that pass a member its socket descriptor and heartbeat timeout.
 SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"
 TIMEOUT_ENV = "DIAMOND_COORDINATOR_HEARTBEAT"
-HEARTBEAT = Message({"kind": "heartbeat"})
 BEATS_PER_TIMEOUT = 4  # several, so that one delayed heartbeat is harmless
 START_TIMEOUT_SECONDS = 120.0  # until a new process sends its first heartbeat
 EXIT_TIMEOUT_SECONDS = 5.0
 POLL_SECONDS = 0.25
+
+
+class Heartbeat(Message, kind="heartbeat"):
+    """An idle member shows that its process is alive. Only its listener sees this."""
 
 
 class SocketLink:
@@ -71,7 +74,7 @@ class SocketLink:
                 try:
                     buffers = self._outbox.get(timeout=self._keepalive_seconds)
                 except queue.Empty:
-                    buffers = encode_message(HEARTBEAT)
+                    buffers = encode_message(Heartbeat())
                 if buffers is None:  # sentinel from `close`
                     return
                 while buffers:  # frees each array once it is sent
@@ -92,7 +95,7 @@ def connect_to_coordinator(
     connection = socket.socket(fileno=int(environment[SOCKET_ENV]))
     connection.set_inheritable(False)
     link = SocketLink(connection, float(environment[TIMEOUT_ENV]) / BEATS_PER_TIMEOUT)
-    link.send(HEARTBEAT)
+    link.send(Heartbeat())
     return contextlib.closing(link)
 
 
@@ -131,7 +134,7 @@ class _ProcessListener(threading.Thread):
         try:
             while True:
                 message = receive_message(self._connection, self._wait_for_bytes)
-                if message.header != HEARTBEAT.header:
+                if message.kind != Heartbeat.kind:
                     self._inbox.put((self._member, message))
         except TimeoutError:
             reason = f"did not respond for {self._current_timeout:g} s"

@@ -19,7 +19,7 @@ from typing import Any, Self
 import numpy as np
 import ray
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import Message, RawMessage
 from diamond.runtime.actors.transports.interface import (
     Inbox,
     ListenerTransport,
@@ -72,7 +72,7 @@ class _ActorListener(threading.Thread):
     def send(self, message: Message) -> None:
         # Unpickling a JAX array would make the actor claim the member's devices.
         arrays = [np.asarray(array) for array in message.arrays]
-        self._outbox.put(Message(message.header, arrays))
+        self._outbox.put(RawMessage(message.header, arrays))
 
     def terminate(self) -> None:
         self._is_terminated = True
@@ -114,10 +114,10 @@ class _ActorListener(threading.Thread):
             match self._fetch_result(self._actor.receive.remote(), self._timeout):
                 case _, str(loss_reason):
                     return loss_reason
-                case member, Message(header, arrays):
+                case member, RawMessage(header, arrays):
                     # Copy, because Ray's arrays are read-only and pin its object store.
                     copies = [np.array(array) for array in arrays]
-                    self._inbox.put((member, Message(header, copies)))
+                    self._inbox.put((member, RawMessage(header, copies)))
 
     def _schedule_actor(self) -> str:
         """Waits until Ray has scheduled the actor, and returns the node's name."""

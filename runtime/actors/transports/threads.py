@@ -21,8 +21,9 @@ class MemberThread(threading.Thread):
         has_ended: Whether the function has returned or raised.
 
     Example:
-        >>> MemberThread(lambda link: link.send(Message({"kind": "greet"}))).take_turn()
-        [Message(header={'kind': 'greet'}, arrays=())]
+        >>> from diamond.runtime.actors.protocol import Ready
+        >>> MemberThread(lambda link: link.send(Ready())).take_turn()
+        [Ready()]
     """
 
     def __init__(self, main: Callable[[Link], None]) -> None:

@@ -43,16 +43,14 @@ def member(
 ) -> int:
     """Train one replica, synchronizing through the coordinator."""
     die_with_parent(parent_pid)
-    from diamond.runtime.actors.messages import Message
+    from diamond.runtime.actors.protocol import Failed, Running
     from diamond.runtime.actors.transports.interface import WatchdogLink
     from diamond.runtime.actors.transports.processes import connect_to_coordinator
 
     # Connect before the slow imports and compilation, so that the coordinator knows
     # that this process is alive and can be told about setup failures.
     with connect_to_coordinator(os.environ) as link:
-        link.send(
-            Message({"kind": "running", "host": platform.node(), "pid": os.getpid()})
-        )
+        link.send(Running(platform.node(), os.getpid()))
         try:
             # On a cluster, this host's libraries may differ from the coordinator's.
             with explain_library_errors():
@@ -89,7 +87,7 @@ def member(
                 print_error(reason)
                 subject = "run a plugin" if is_plugin else "read its data"
                 reason = f"a member could not {subject}; {SEE_ITS_OUTPUT}"
-            link.send(Message({"kind": "fail", "reason": reason, "code": code}))
+            link.send(Failed(reason, code))
             if is_private:
                 return code
             raise

@@ -31,14 +31,14 @@ class Backlog:
             with contextlib.suppress(OSError):
                 self._entries.append(self._write(message))
                 return
-        self._room -= sum(array.nbytes for array in message.arrays)
+        self._room -= message.num_bytes
         self._entries.append(message)
 
     def pop(self) -> Message:
         """Removes and returns the oldest message, or raises `RunError`."""
         entry = self._entries.popleft()
         if isinstance(entry, Message):
-            self._room += sum(array.nbytes for array in entry.arrays)
+            self._room += entry.num_bytes
             return entry
         with (
             wrap_os_errors(f"cannot read a temporary file in {self._folder}", RunError),

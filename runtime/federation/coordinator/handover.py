@@ -11,14 +11,14 @@ from functools import partial
 
 from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.runtime.actors.event_loop import POLL_SECONDS
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message, is_count
 from diamond.runtime.actors.rounds.witnesses import take_medians
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.reception import Guest, Reception
 from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.results import RESULT_KEYS, get_model_step
+from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
@@ -27,7 +27,8 @@ from diamond.runtime.system.notes import as_warning
 AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
 # What a site is doing, besides the kind of the message whose answer it awaits.
 _TOLD, _UPLOADING = "told", "uploading"
-_SIZE_FIELD = {"inputs": partial(protocol.is_count, limit=MAX_INPUTS_BYTES)}
+_OFFERS = protocol.HasModel.kind, protocol.SendModel.kind
+_SIZE_FIELD = {"inputs": partial(is_count, limit=MAX_INPUTS_BYTES)}
 
 
 class Handover:
@@ -46,9 +47,7 @@ class Handover:
         self._note = reception.note
         self._models = ModelStore(study, run, reception.note, list_disclosures(study))
         self._step = get_model_step(record.result)
-        finish = {key: record.result[key] for key in RESULT_KEYS}
-        finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}
-        self._finish = Message(finish)
+        self._finish = make_finish(record.result, record.find_history(self._step))
         self._states: dict[int, str] = {}  # by connection
         self._asked_at: dict[int, float] = {}
         self._input_sizes: dict[int, int] = {}  # of the JSON that goes with the model
@@ -89,7 +88,7 @@ class Handover:
         now = time.monotonic()
         for guest in list(self._reception.guests.values()):
             asked_at = self._asked_at.setdefault(guest.connection, now)
-            is_waiting = self._states.get(guest.connection) in protocol.OFFERS
+            is_waiting = self._states.get(guest.connection) in _OFFERS
             if now > asked_at + patience and not (is_waiting or guest.dropped_for):
                 self._reception.drop(guest, protocol.describe_silence(patience))
 
@@ -98,31 +97,31 @@ class Handover:
         by_state: dict[str | None, list[Guest]] = {}
         for guest in self._reception.list_ready():
             by_state.setdefault(self._states.get(guest.connection), []).append(guest)
-        holders, askers = (by_state.get(kind, []) for kind in protocol.OFFERS)
+        holders, askers = (by_state.get(kind, []) for kind in _OFFERS)
         unheard = [guest for guest in holders if guest.site not in self._uploads]
         for guest in by_state.get(None, []):
             # A late site may also have more on its way.
-            guest.owed.allow(Expected(protocol.HAS_MODEL, _SIZE_FIELD))
-            guest.owed.allow(Expected(protocol.SEND_MODEL))
+            guest.owed.allow(Expected(protocol.HasModel.kind, _SIZE_FIELD))
+            guest.owed.allow(Expected(protocol.SendModel.kind))
             self._send(guest, self._finish)
         if self._record.has_model:
             for guest in holders:
                 self._dismiss(guest)
             for guest in askers:
                 model = self._models.read_model(self._step) or ()
-                self._send(guest, Message({"kind": protocol.MODEL}, model))
+                self._send(guest, protocol.Model(model))
         elif unheard and _UPLOADING not in by_state:
             inputs = "uint8", (self._input_sizes[unheard[0].connection],)
             upload = Expected(
-                protocol.MODEL, {}, [*self._study.replica_layouts, inputs]
+                protocol.Model.kind, {}, [*self._study.replica_layouts, inputs]
             )
-            unheard[0].owed.expect_one_of(upload, Expected(protocol.DECLINE))
-            self._send(unheard[0], Message({"kind": protocol.SEND_MODEL}), _UPLOADING)
+            unheard[0].owed.expect_one_of(upload, Expected(protocol.Decline.kind))
+            self._send(unheard[0], protocol.SendModel(), _UPLOADING)
         elif missing <= {x.site for x in askers + holders}:  # Nobody else can bring it.
             for guest in holders:
                 self._dismiss(guest)
             for guest in askers:
-                self._send(guest, Message({"kind": protocol.DECLINE}))
+                self._send(guest, protocol.Decline())
             return {guest.site for guest in askers}
         return set()
 
@@ -134,7 +133,7 @@ class Handover:
     def _dismiss(self, guest: Guest) -> None:
         self._record.served = sorted({*self._record.served, guest.site})
         self._reception.save_record()
-        self._send(guest, Message({"kind": protocol.BYE}))
+        self._send(guest, protocol.Bye())
 
     def _save_model(self, guest: Guest, model: Sequence[Array], text: bytes) -> None:
         try:
@@ -144,7 +143,7 @@ class Handover:
             return
         self._uploads[guest.site] = model, text
         if len(self._uploads) < count_witnesses(self._study.session.scheme):
-            self._states[guest.connection] = protocol.HAS_MODEL
+            self._states[guest.connection] = protocol.HasModel.kind
             return
         models, texts = zip(*self._uploads.values(), strict=True)
         self._uploads.clear()
@@ -158,14 +157,16 @@ class Handover:
 
     def _receive(self) -> None:
         match self._reception.receive(POLL_SECONDS):
-            case guest, Message() as ready if ready.kind == READY:
+            case guest, protocol.SiteReady() as ready:
                 self._reception.admit(guest, ready, self._study)
-            case guest, Message({"kind": kind} as offer) if kind in protocol.OFFERS:
-                self._states[guest.connection] = kind
-                self._input_sizes[guest.connection] = offer.get("inputs", 0)
-            case guest, Message({"kind": protocol.MODEL}, [*model, inputs]):
+            case guest, protocol.HasModel(size):
+                self._states[guest.connection] = protocol.HasModel.kind
+                self._input_sizes[guest.connection] = size
+            case guest, protocol.SendModel():
+                self._states[guest.connection] = protocol.SendModel.kind
+            case guest, protocol.Model([*model, inputs]):
                 self._save_model(guest, model, inputs.tobytes())
-            case guest, Message({"kind": protocol.DECLINE}):
+            case guest, protocol.Decline():
                 self._dismiss(guest)
             case guest, str(reason) if guest.site not in self._record.served:
                 self._note(f"site {self._reception.label(guest.site)} {reason}")

@@ -14,7 +14,7 @@ from diamond.compiler.islands.island import Group
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.federation.pieces import Pieces
-from diamond.runtime.federation.protocol import LAP, MEANS
+from diamond.runtime.federation.protocol import Lap, Means
 from diamond.runtime.federation.study import Study, count_bytes
 
 _UNDETERMINED = "the means of these exchanges do not determine it"
@@ -29,10 +29,6 @@ class Position:
     step: int
     history: str
     lags: list[int] = field(default_factory=list)  # in steps, before each lap
-
-
-def _count_bytes(means: Sequence[Message]) -> int:
-    return sum(array.nbytes for message in means for array in message.arrays)
 
 
 class MeanLog:
@@ -55,7 +51,7 @@ class MeanLog:
 
     def forget(self, step: int, reason: str = _GONE_BACK) -> None:
         """Drops all means, so that no state from before `step` catches up."""
-        self._means: deque[Message] = deque()
+        self._means: deque[Means] = deque()
         self._start = self._end = step
         self._num_bytes, self._reason = 0, reason
 
@@ -73,13 +69,13 @@ class MeanLog:
             is_determined = self._study.follows_from_means(batches)
             self.forget(end, _TOO_LARGE if is_determined else _UNDETERMINED)
             return
-        message = Message({"kind": MEANS, "step": end, "group": group}, means)
+        message = Means(end, group, means)
         self._means.append(message)
-        self._end, self._num_bytes = end, self._num_bytes + _count_bytes([message])
+        self._end, self._num_bytes = end, self._num_bytes + message.num_bytes
         while self._num_bytes >= self._capacity:
             oldest = self._means.popleft()
-            self._num_bytes -= _count_bytes([oldest])
-            self._start, self._reason = oldest.header["step"], _TOO_LARGE
+            self._num_bytes -= oldest.num_bytes
+            self._start, self._reason = oldest.step, _TOO_LARGE
 
     def reaches(self, position: Position | None) -> bool:
         """Returns whether the means lead from a state to the latest exchange."""
@@ -98,7 +94,7 @@ class MeanLog:
     def needs_lap(self, site: str, position: Position) -> bool:
         """Returns whether the others should train on without a site that is READY."""
         missed, num_steps = self._list_missed(position), self._end - position.step
-        size = format_bytes(_count_bytes(missed))
+        size = format_bytes(sum(means.num_bytes for means in missed))
         if not position.lags:
             self._note(
                 f"site {site} catches up from step {position.step:,} by {size} of "
@@ -116,11 +112,10 @@ class MeanLog:
 
     def make_lap(self, position: Position, *, reports: bool) -> list[Message]:
         """Moves a site to the latest exchange, where it is READY if it `reports`."""
-        span = {"from": [position.step, position.history], "to": self._end}
-        lap = {"kind": LAP, **span, "history": self._history, "reports": reports}
+        lap = Lap([position.step, position.history], self._end, self._history, reports)
         missed = self._list_missed(position)
         position.step, position.history = max(position.step, self._end), self._history
-        return [Message(lap), *missed]
+        return [lap, *missed]
 
     def explain_transfer(self, site: str) -> None:
         """Tells the user why a returning site gets the state."""
@@ -129,5 +124,5 @@ class MeanLog:
             f"the others wait while site {site} gets a state of {size}: {self._reason}"
         )
 
-    def _list_missed(self, position: Position) -> list[Message]:
-        return [mean for mean in self._means if mean.header["step"] > position.step]
+    def _list_missed(self, position: Position) -> list[Means]:
+        return [mean for mean in self._means if mean.step > position.step]

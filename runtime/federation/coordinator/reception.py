@@ -17,12 +17,10 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
-from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.actors.messages import Layouts, Message, to_typed
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.assembly.sources import find_scan_format
-from diamond.runtime.data.sites.encodings import (
-    has_scans,
-)
+from diamond.runtime.data.sites.encodings import has_scans
 from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.federation import protocol, summaries
@@ -51,7 +49,7 @@ from diamond.runtime.tables.sites.comparison import (
     format_differences,
 )
 
-_EXPECT_HELLO = Expected(protocol.HELLO, {"version": accept_any})
+_EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
 
 
 @dataclass
@@ -120,9 +118,12 @@ class Reception:
         has_scan, self._has_table = has_scans(scheme), isinstance(scheme.data, Table)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
         kinds[-1:-1] = totals.QUESTIONS if is_masked(scheme) else ()
-        fields = {"value": accept_any, "mark": lambda mark: type(mark) is str}
+        fields = {"value": accept_any, "mark": accept_any}
         self._questions = [Expected(kind, fields) for kind in kinds]
         self._values: dict[str, dict[int, Any]] = {kind: {} for kind in kinds}
+        self._kinds = (
+            protocol.FROM_MASKED_SITE if is_masked(scheme) else protocol.FROM_SITE
+        )
         self._deadlines: dict[str, float] = {}
         self._answers = dict(record.gathered)
         self.guests: dict[int, Guest] = {}
@@ -161,8 +162,9 @@ class Reception:
         if guest.dropped_for:
             return None
         try:
-            check_finite(content.header, content.arrays)
-            return None if self._handle(guest, content) else (guest, content)
+            message = to_typed(content, self._kinds)
+            check_finite(message)
+            return None if self._handle(guest, message) else (guest, message)
         except ValueError as error:
             self.drop(guest, str(error))
             return None
@@ -180,19 +182,19 @@ class Reception:
         guest.dropped_for = clean_text(reason)
         self.hub.drop(guest.connection, reason)
 
-    def admit(self, guest: Guest, ready: Message, study: Study) -> bool:
+    def admit(self, guest: Guest, ready: protocol.SiteReady, study: Study) -> bool:
         """Accepts a READY message, or drops a site that would train another model."""
-        if ready.header["digest"] != study.digest:
+        if ready.digest != study.digest:
             reason = (
                 "derives another model or length from the scheme than the coordinator"
             )
-        elif not study.has_same_start(ready.header["start"]):
+        elif not study.has_same_start(ready.start):
             reason = (
                 "starts from other weights than the coordinator; use the same "
                 "pretrained files and version of JAX"
             )
         else:
-            guest.saved = ready.header["saved"]
+            guest.saved = ready.saved
             return True
         self.drop(guest, reason)
         return False
@@ -204,49 +206,51 @@ class Reception:
 
     def _handle(self, guest: Guest, message: Message) -> bool:
         """Returns whether the message was one of those that precede training."""
-        match message.header:
-            case {"kind": protocol.FAIL, "cause": cause}:
+        match message:
+            case protocol.Fail(cause):
                 raise ValueError(f"{protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
-            case {"kind": protocol.HELLO, "version": version}:
+            case protocol.Hello(version):
                 if version != (own := protocol.read_version()):
                     raise ValueError(f"has another version of Diamond: install {own}")
-                self.note(f"site {self.label(guest.site)} has connected")
-                again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
-                guest.owed.expect_one_of(self._questions[0], *again)
-                header: dict[str, Any] = {"kind": protocol.SCHEME}
-                header |= {"text": self.record.scheme, "run": self.record.run}
-                header["format"] = self.record.format
-                header["restarts"] = self.record.num_restarts
-                if is_masked(self._scheme):
-                    guest.owed.allow(totals.EXPECT_KEYS)
-                if self.tokenizer:
-                    header["tokenizer"] = digest_tokenizer(self.tokenizer)
-                if self.listing:
-                    header["model"] = self.listing
-                    guest.owed.allow(expect_fetch(self.listing))
-                self.send(guest, Message({**header, "plugins": self._plugins}))
-            case {"kind": protocol.FETCH, "name": name, "start": start, "token": token}:
+                self._greet(guest)
+            case protocol.Fetch(name, start, token):
                 if not token:
                     self.note(f"site {self.label(guest.site)} fetches the model")
                 piece = read_piece(self.model_folder / name, start)
-                guest.owed.allow(expect_fetch(self.listing, piece.header["token"]))
+                guest.owed.allow(expect_fetch(self.listing, piece.token))
                 self.send(guest, piece)
-            case {"kind": protocol.SCAN | protocol.SUMMARY as kind, "value": value}:
-                self._take_value(guest, kind, value, message.header["mark"])
+            case protocol.Question(value, mark, kind=kind):
+                if kind in totals.QUESTIONS:
+                    totals.check_value(
+                        kind, value, self._answers, self._has_table, self.hub.port
+                    )
+                else:
+                    self._take_value(guest, kind, value, mark)
                 self._values[kind][guest.site], guest.awaits = value, kind
                 self._note_missing(kind)
-            case {"kind": kind, "value": value} if kind in totals.QUESTIONS:
-                totals.check_value(
-                    kind, value, self._answers, self._has_table, self.hub.port
-                )
-                self._values[kind][guest.site], guest.awaits = value, kind
-                self._note_missing(kind)
-            case {"kind": protocol.KEYS, "offer": offer}:
+            case protocol.Keys(offer):
                 guest.offer = offer
                 guest.owed.allow(totals.EXPECT_KEYS)
             case _:
                 return False
         return True
+
+    def _greet(self, guest: Guest) -> None:
+        """Offers the scheme to a site that has connected, and awaits its answer."""
+        self.note(f"site {self.label(guest.site)} has connected")
+        # A site that has only lost its connection does not describe its data again.
+        again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
+        guest.owed.expect_one_of(self._questions[0], *again)
+        if is_masked(self._scheme):
+            guest.owed.allow(totals.EXPECT_KEYS)
+        if self.listing:
+            guest.owed.allow(expect_fetch(self.listing))
+        record, digest = self.record, digest_tokenizer(self.tokenizer or None)
+        about = record.scheme, record.run, record.format, record.num_restarts
+        offer = protocol.Offer(
+            *about, digest, self.listing or None, plugins=self._plugins
+        )
+        self.send(guest, offer)
 
     def _take_value(self, guest: Guest, kind: str, value: Any, mark: str) -> None:
         """Records a description, or raises `ValueError` or `RestartError`."""
@@ -310,9 +314,8 @@ class Reception:
             if kind == protocol.SUMMARY:
                 difference = summaries.find_difference(value, theirs, other)
             else:
-                difference = find_scan_format(self._scheme.data).compare(
-                    value, theirs, other
-                )
+                compare = find_scan_format(self._scheme.data).compare
+                difference = compare(value, theirs, other)
             if difference:
                 raise ValueError(difference)
         if kind != protocol.SUMMARY:
@@ -356,11 +359,11 @@ class Reception:
                 if guest.awaits == kind:
                     guest.awaits = None
                     guest.owed.expect([then])
-                    changed = {change["site"] for change in self.record.changes}
-                    header: dict[str, Any] = {"kind": protocol.GATHERED}
-                    header["values"] = self._answers[kind]
-                    header["has_changed"] = guest.site in changed
-                    self.send(guest, Message(header | {"warnings": guest.warnings}))
+                    changed = any(x["site"] == guest.site for x in self.record.changes)
+                    answer = protocol.Gathered(
+                        self._answers[kind], changed, (*guest.warnings,)
+                    )
+                    self.send(guest, answer)
 
     def _close_question(self, kind: str) -> bool:
         """Fixes the answer once all sites have sent a value, or enough have waited."""

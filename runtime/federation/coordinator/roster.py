@@ -6,15 +6,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.actors.messages import READY, Layouts
+from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.protocol import Fail, Hello, SiteReady
 from diamond.runtime.storage.sites import write_presence
 from diamond.runtime.system.background import repeat_in_background
 
 POLL_SECONDS = 0.5  # between two looks for lost connections
-_AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, READY)
+_AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, SiteReady.kind)
 
 
 class Roster:
@@ -40,9 +41,9 @@ class Roster:
             self._authority.mark_invitation(site, "spent")
             self._agreed.add(connection)
             self._publish()
-        elif header["kind"] == protocol.HELLO:
+        elif header["kind"] == Hello.kind:
             self._authority.mark_invitation(site, "held")
-        elif header["kind"] == protocol.FAIL:
+        elif header["kind"] == Fail.kind:
             self._authority.mark_invitation(site, "returned")
 
     @contextlib.contextmanager

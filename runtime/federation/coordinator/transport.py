@@ -13,14 +13,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from diamond.dsl.vocabulary.queries.members import count_witnesses
-from diamond.runtime.actors import messages
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import End, Measured, NonFinite, Saved
 from diamond.runtime.actors.rounds import protocol as rounds
-from diamond.runtime.actors.rounds.protocol import (
-    Instruction,
-    decode_instruction,
-    encode_instruction,
-)
+from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Delivery, LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.mean_log import MeanLog, Position
@@ -30,7 +26,7 @@ from diamond.runtime.federation.expectations import (
     Expected,
     RoundExpectations,
 )
-from diamond.runtime.federation.pieces import PIECE, Pieces
+from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.robust import describe_few_holders
 from diamond.runtime.federation.study import Study
@@ -145,29 +141,34 @@ class SiteTransport:
         if (site := self._members.get(member)) is None:
             return
         owed = site.guest.owed
-        if message.kind == "results" and site.attempt.rank == site.attempt.group[0]:
-            self._record_means(member, site)
-        if message.kind == "results":
+        if isinstance(message, rounds.Results):
+            if site.attempt.rank == site.attempt.group[0]:
+                self._record_means(member, site)
             message = self._relay.confirm(member)
-        if message.kind != "state":  # That one precedes the pieces of its round.
+        # A state precedes the pieces of its round, which are thus still expected.
+        if not isinstance(message, rounds.AdoptState):
             self._relay.forget(member)
-        if message.kind in ("train", "regroup"):
+        if isinstance(message, rounds.Instruct):
             message = self._instruct(member, site, message)
-        elif message.kind == "results":
+        elif isinstance(message, rounds.Results):
             owed.expect(self._open_next_batch(member, site))
-        elif message.kind == "rollback":
+        elif isinstance(message, rounds.Rollback):
             if site.history == self._history:  # Its means lead nowhere any longer.
                 self._means.forget(self._study.num_steps + 1)
             self._members[member] = _Member(site.guest)
             owed.expect([EXPECT_READY])
-        awaits_state = message.kind == "train" and site.instruction.receives_state
+        awaits_state = (
+            isinstance(message, rounds.Train) and site.instruction.receives_state
+        )
         self._members[member].asked_at = math.inf if awaits_state else self.now()
         self._reception.send(site.guest, message)
 
-    def _instruct(self, member: int, site: _Member, message: Message) -> Message:
-        given = decode_instruction(message)
-        reports = []
-        if message.kind == "regroup":
+    def _instruct(
+        self, member: int, site: _Member, message: rounds.Instruct
+    ) -> rounds.Instruct:
+        """Revises an instruction for a site, and expects all that it calls for."""
+        given, reports = message.instruction, []
+        if isinstance(message, rounds.Regroup):
             end: int | None = given.clock + 1
             instruction = self._revise(given, end)
         else:
@@ -190,11 +191,10 @@ class SiteTransport:
             reports += self._open_next_batch(member, site)
         site.guest.owed.expect(reports)
         if self._study.session.scheme.train.privacy:
-            site.guest.owed.allow(Expected(protocol.LEAVE))
+            site.guest.owed.allow(Expected(protocol.Leave.kind))
         if self._study.skips_batches:
             site.guest.owed.allow(self._expectations.expect_non_finite())
-        header = encode_instruction(instruction, kind=message.kind).header
-        return Message(header | {"history": self._history}, message.arrays)
+        return replace(message, instruction=instruction, history=self._history)
 
     def _record_means(self, member: int, site: _Member) -> None:
         """Collects the results that are confirmed to the first member of a group."""
@@ -222,7 +222,7 @@ class SiteTransport:
         is_first = site.attempt.rank == site.attempt.group[0]
         if is_first and self._means.accepts(site.exchange[1]):
             self._relay.watch(member)
-        return [Expected(PIECE, {}, layouts) for layouts in pieces.sent]
+        return [Expected(protocol.Piece.kind, {}, layouts) for layouts in pieces.sent]
 
     def _revise(self, given: Instruction, end: int | None) -> Instruction:
         """Leaves only what the scheme calls for, in a round that ends at step `end`."""
@@ -283,65 +283,61 @@ class SiteTransport:
                 self._reception.hub.hurry(connection, (self.now() - site.asked_at) / 10)
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
-        if message.kind == READY:
+        """Handles a site's message, and passes on what the `RoundCoordinator` needs."""
+        if isinstance(message, protocol.SiteReady):
             if self._reception.admit(guest, message, self._study):
                 self._welcome(member, guest, message)
             return
-        site, header = self._members[member], message.header
+        site = self._members[member]
         if not guest.owed:
             site.asked_at = math.inf
-        if message.kind == PIECE:
-            replies, contribution = self._relay.add(member, message)
-            for recipient, reply in replies:
-                self._reception.send(self._members[recipient].guest, reply)
-            if contribution is not None:
-                self._deliveries.append((member, contribution))
-            return
-        match message.kind:
-            case protocol.LEAVE:
+        passed_on: Message | None = None
+        match message:
+            case protocol.Piece():
+                replies, passed_on = self._relay.add(member, message)
+                for recipient, reply in replies:
+                    self._reception.send(self._members[recipient].guest, reply)
+            case protocol.Leave():
                 self.leaver = guest.site
-                return
-            case "end":
+            case End():
                 site.has_ended = True
-                return
-            case protocol.SUMS:
+            case protocol.MetricSums(step, count, totals, bins):
                 site.evaluates_at = None
-                count = header["count"] if header["sums"] else 0
-                sums = Sums(header["sums"], count, message.arrays)
+                sums = Sums(totals, count if totals else 0, bins)
                 try:
                     average_sums(self._study.session.task, [sums])
+                    self._sums.setdefault(step, {})[guest.site] = sums
                 except (ArithmeticError, ValueError):
                     self._reception.drop(guest, "sent sums that no examples can have")
-                    return
-                self._sums.setdefault(header["step"], {})[guest.site] = sums
-                return
-            case rounds.SHARE_STATE if message.arrays[0] != site.instruction.step:
+            case rounds.ShareState([step, *_]) if step != site.instruction.step:
                 self._reception.drop(guest, "sent the state of another step")
-                return
-            case messages.NON_FINITE:
+            case NonFinite(step):
                 label = self._label(guest.site)
-                subject = f"site {label} found a value of step {header['step']:,}"
-                message = Message({**header, "reason": f"{subject} not finite"})
-                if site.instruction.ends_run:  # No rollback reaches those that ended.
-                    self._note(as_warning(f"{subject} not finite, and gave no metrics"))
-            case "saved":
-                if not self._record_checkpoint(site):
-                    return
-            case "done":
+                reason = f"site {label} found a value of step {step:,} not finite"
+                passed_on = replace(message, reason=reason)
+                # A rollback cannot reach the sites that have ended the run already.
+                if site.instruction.ends_run:
+                    self._note(as_warning(f"{reason}, and gave no metrics"))
+            case Saved():
+                passed_on = message if self._record_checkpoint(site) else None
+            case protocol.SiteDone(converged, replica, loss=loss):
                 site.has_trained = True
-                ids = () if header["loss"] is None else site.instruction.shard_ids
-                losses = [header["loss"]] * len(ids)
-                message = Message({**header, "losses": losses}, message.arrays)
-        self._deliveries.append((member, message))
+                # The event log has a loss for each step, so the mean stands in for all.
+                ids = site.instruction.shard_ids
+                losses = [] if loss is None else [loss] * len(ids)
+                passed_on = rounds.Done(losses, converged, replica)
+            case _:
+                passed_on = message
+        if passed_on is not None:
+            self._deliveries.append((member, passed_on))
 
-    def _welcome(self, member: int, guest: Guest, ready: Message) -> None:
+    def _welcome(self, member: int, guest: Guest, ready: protocol.SiteReady) -> None:
         """Offers a ready site for the next round, unless it first has to catch up."""
         is_new = member not in self._members
         position = None if is_new else self._members[member].position
         site = self._members[member] = _Member(guest)
         if self.is_training:
-            states = ready.header["held"] + ready.header["saved"]
-            site.position = position or self._means.locate(states)
+            site.position = position or self._means.locate(ready.held + ready.saved)
         if site.position and self.can_catch_up(member):
             if self._means.needs_lap(self._label(guest.site), site.position):
                 guest.owed.expect([EXPECT_READY])
@@ -351,7 +347,7 @@ class SiteTransport:
             self._send_lap(site, reports=False)
         if is_new or position:
             self._note(f"site {self._label(guest.site)} is ready")
-        self._deliveries.append((member, Message({"kind": READY})))
+        self._deliveries.append((member, ready))
 
     def _record_checkpoint(self, site: _Member) -> bool:
         """Returns whether the launcher has to hear of a site's checkpoint."""
@@ -377,13 +373,12 @@ class SiteTransport:
                 continue
             by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
             overall, sites = average_sums(self._study.session.task, by_site)
-            header = {"kind": "measured", "step": step, "metrics": overall}
-            self._deliveries.append((member, Message(header | {"sites": sites})))
+            self._deliveries.append((member, Measured(step, overall, [*sites])))
 
     def _deliver_end(self, member: int) -> None:
         ending = [site for site in self._members.values() if site.instruction.ends_run]
         if ending and all(site.has_ended for site in ending):
-            self._deliveries.append((member, Message({"kind": "end"})))
+            self._deliveries.append((member, End()))
 
     @property
     def is_training(self) -> bool:

@@ -31,8 +31,7 @@ from diamond.runtime.federation.masks.tags import (
     draw_weights,
 )
 from diamond.runtime.federation.network import certificates
-from diamond.runtime.federation.protocol import PolicyError
-from diamond.runtime.federation.site.guard import require
+from diamond.runtime.federation.protocol import PolicyError, refuse, require
 
 Offer = list[str]
 SEAL_WORDS = 8  # of 32 bits, for each site
@@ -122,7 +121,7 @@ class Masker:
                 public = x25519.X25519PublicKey.from_public_bytes(bytes.fromhex(fresh))
                 self._shared[site] = self._secret.exchange(public)
             except (InvalidSignature, ValueError):
-                require(False, f"masks with a key that site {site} has not signed")
+                refuse(f"masks with a key that site {site} has not signed")
         del self._shared[self._site]
         self._session, self._code = digest(offers), name_roster(offers)
         self.gives_metrics = int(self.offer[2]) in list_met_minimums(offers)

@@ -7,7 +7,7 @@ coordinator that treats one site differently, to isolate its values, gets only n
 
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,10 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import AllReduce, Policy, Scheme, Table
 from diamond.dsl.vocabulary.phases import list_phases
 from diamond.dsl.vocabulary.queries.members import find_outer_replicas
-from diamond.runtime.actors.messages import NON_FINITE, READY, Array, Message
-from diamond.runtime.actors.rounds.protocol import CONTRIBUTE
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import End, NonFinite, Saved
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteDataset
@@ -36,8 +38,8 @@ from diamond.runtime.federation.masks.totals import parse_words
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.site import Identity
-from diamond.runtime.federation.protocol import PolicyError, is_count
-from diamond.runtime.federation.site.guard import require
+from diamond.runtime.federation.protocol import PolicyError, refuse, require
+from diamond.runtime.federation.site.guard import receive_answer
 from diamond.runtime.federation.study import Study
 from diamond.runtime.privacy.promise import keeps_evaluations
 from diamond.runtime.storage.masks import read_masks
@@ -46,7 +48,7 @@ from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
 from diamond.runtime.tables.sites import moments
 from diamond.runtime.tables.wildcards import select_columns
 
-_SUM = ("all-reduce", False, ())  # as an op of a CONTRIBUTE message
+_SUM = ("all-reduce", False, ())  # A plain sum, as it stands in `Contribute.ops`.
 _INTEGERS = ("int32", "uint8", "uint16", "uint32")
 # Each would move one site's state, or let a site go on from another than the rest.
 _REFUSED_DUTIES = ("sends_replica", "sends_state", "receives_state", "catches_up")
@@ -119,42 +121,42 @@ class DescribingLink:
 
     def __init__(self, link: Link, masks: SiteMasks) -> None:
         self._link, self._masks, self._site = link, masks, masks.identity.site
-        self._asked = Message({"kind": ""})
+        self._asked: protocol.Question = protocol.Scan(None)
         self._has_roster = False
 
     def send(self, message: Message) -> None:
         """Forwards a description without its statistics."""
-        self._asked, value = message, message.header["value"]
+        assert isinstance(message, protocol.Question)
+        self._asked, value = message, message.value
         if self._is_table_scan():
             value = moments.blank_scan(value)
-        elif message.kind == protocol.SUMMARY:
+        elif isinstance(message, protocol.Summary):
             if not self._has_roster:
                 self._add_up([])
             if FLOW in value:
                 value = value | {FLOW: [x | {"events": None} for x in value[FLOW]]}
-        self._link.send(Message(message.header | {"value": value}))
+        self._link.send(replace(message, value=value))
 
     def receive(self) -> Message:
         """Returns the answer, in which the first scan has the totals of all."""
-        answer = self._link.receive()
-        values = self._record(answer)
+        answer = self._record(receive_answer(self._link))
         try:
             if self._is_table_scan():
-                return Message(answer.header | {"values": self._pool(values)})
-            if self._asked.kind == protocol.SUMMARY:
-                self._check_count(values[self._site]["counts"])
+                return replace(answer, values=self._pool(answer.values))
+            if isinstance(self._asked, protocol.Summary):
+                self._check_count(answer.values[self._site]["counts"])
         except (ValueError, TypeError, LookupError):
-            require(False, "the use of malformed statistics")
+            refuse("the use of malformed statistics")
         return answer
 
     def _is_table_scan(self) -> bool:
         is_table = isinstance(self._masks.scheme.data, Table)
-        return is_table and self._asked.kind == protocol.SCAN
+        return is_table and isinstance(self._asked, protocol.Scan)
 
-    def _record(self, answer: Message) -> Any:
-        require(answer.kind == protocol.GATHERED, "an early start")
-        self._masks.told = digest(self._masks.told, answer.header.get("values"))
-        return answer.header.get("values")
+    def _record(self, answer: protocol.Gathered) -> protocol.Gathered:
+        """Makes all later masks depend on an answer, and returns it."""
+        self._masks.told = digest(self._masks.told, answer.values)
+        return answer
 
     def _check_count(self, counts: Any) -> None:
         """A coordinator that made up the counts could give one site all the weight."""
@@ -163,7 +165,7 @@ class DescribingLink:
             isinstance(x.value, AllReduce) and x.value.weights == "examples"
             for x in phases
         )
-        own = self._asked.header["value"]["counts"]
+        own = self._asked.value["counts"]
         if is_weighted and [x[0] for x in counts] != [x[0] for x in own]:
             raise PolicyError(
                 "the mean is weighted by another number of examples than this site "
@@ -173,7 +175,7 @@ class DescribingLink:
     def _pool(self, scans: Sequence[Any]) -> list[Any]:
         for scan in scans:
             check_scan(scan)
-        own, layout = self._asked.header["value"], to_scan(scans[0]).layout
+        own, layout = self._asked.value, to_scan(scans[0]).layout
         if difference := compare_layouts(own, scans[0], 0):
             raise PolicyError(f"this site {difference}")
         sums = moments.list_sums(own, layout)
@@ -192,38 +194,40 @@ class DescribingLink:
     def _add_up(self, sums: Sequence[Fraction]) -> list[Fraction]:
         """Agrees on the roster, and returns the totals of `sums` over its sites."""
         masks, masker = self._masks, self._masks.make_masker()
-        offers: Any = self._ask(protocol.ROSTER, masker.offer).header.get("values")
+        offers = self._ask(protocol.RosterKeys(masker.offer)).values
         masks.accept(masker, offers)
         self._has_roster = True
         masks.note(f"sums are masked among the sites with the code {masks.file.roster}")
-        seals = self._ask_total(protocol.SEALS, [masker.seal()])
+        seals = self._ask_total(protocol.Seals, [masker.seal()])
         masks.seals = seals.reshape(-1, SEAL_WORDS)
         masker.unseal(masks.seals)
         arrays = masker.mask([encode_numbers(sums, "a moment")], masks.told)
         # A site that returns finds its earlier offer, and gets the earlier totals.
         if offers[self._site] != masker.offer:
             arrays = [np.zeros_like(x) for x in arrays]
-        total = self._ask_total(protocol.MOMENTS, arrays).astype(np.int32)
+        total = self._ask_total(protocol.Moments, arrays).astype(np.int32)
         limbs, tag = total[:-TAG_LIMBS].reshape(-1, NUM_LIMBS), total[None, -TAG_LIMBS:]
         return decode_numbers(masker.verify([limbs, tag])[0])
 
-    def _ask_total(self, kind: str, arrays: Sequence[Array]) -> Array:
+    def _ask_total(
+        self, cls: type[protocol.Question], arrays: Sequence[Array]
+    ) -> Array:
         words = np.concatenate(arrays, axis=None).astype("<u4")
-        values = self._record(self._ask(kind, words.tobytes().hex()))
+        values = self._record(self._ask(cls(words.tobytes().hex()))).values
         try:
             return parse_words(values[0], len(words))
         except (ValueError, TypeError, LookupError):
             raise PolicyError("the coordinator has sent a malformed total") from None
 
-    def _ask(self, kind: str, value: Any) -> Message:
-        self._link.send(Message({"kind": kind, "value": value, "mark": ""}))
-        return self._link.receive()
+    def _ask(self, question: protocol.Question) -> protocol.Gathered:
+        self._link.send(question)
+        return receive_answer(self._link)
 
 
 class MaskedLink:
     """A `Link` for the rounds, through which no value of a site passes unmasked.
 
-    It lies below the `GuardedLink`, and so has to expect malformed instructions.
+    It lies below the `GuardedLink`, and so sees instructions before they are checked.
     """
 
     def __init__(
@@ -241,43 +245,41 @@ class MaskedLink:
 
     def send(self, message: Message) -> None:
         """Masks a message, or raises `PolicyError` for one that cannot be masked."""
-        header, arrays = dict(message.header), list(message.arrays)
-        if message.kind == READY:
-            self._masker = self._masks.make_masker(self._holds_out)
-            self._transcript, self._awaits_results = None, False
-            self._link.send(
-                Message({"kind": protocol.KEYS, "offer": self._masker.offer})
-            )
-            known = self._masks.file.transcripts
-            header["saved"] = [
-                x for x in header["saved"] if "{} {}".format(*x) in known
-            ]
-        elif message.kind == "saved":
-            self._keep_transcript(header["step"])
-        elif message.kind == CONTRIBUTE:
-            are_sums = all(tuple(op) == _SUM for op in header["ops"])
-            are_integers = all(x.dtype.name in _INTEGERS for x in arrays)
-            require(are_sums and are_integers, "an exchange without masks")
-            header["ops"], self._awaits_results = [*header["ops"], _SUM], True
-            arrays = self._mask(message.kind, arrays)
-        elif message.kind == "done":
-            require(not arrays, "this site's own parameters")
-            if "loss" in header:
-                loss = encode_numbers([header.pop("loss")], "the loss")
-                arrays = self._mask(message.kind, [loss])[:-1]
-        elif message.kind == protocol.SUMS:
-            sums = header.pop("sums")
-            if sums and not self._masker.gives_metrics:
-                self._masks.note(_TOO_FEW)
-                sums, arrays = {}, [np.zeros_like(x) for x in arrays]
-            header["count"] = header["count"] if sums else 0
-            values = [sums.get(name, 0.0) for name in self._study.sum_names]
-            numbers = encode_numbers(values, "a held-out metric")
-            arrays = self._mask(message.kind, [numbers, *arrays])[:-1]
-        else:
-            is_bare = message.kind in ("end", NON_FINITE) and not arrays
-            require(is_bare, f"`{message.kind}` without masks")
-        self._link.send(Message(header, arrays))
+        match message:
+            case protocol.SiteReady(saved):
+                self._masker = self._masks.make_masker(self._holds_out)
+                self._transcript, self._awaits_results = None, False
+                self._link.send(protocol.Keys(self._masker.offer))
+                known = self._masks.file.transcripts
+                saved = [x for x in saved if "{} {}".format(*x) in known]
+                message = replace(message, saved=saved)
+            case Saved(step):
+                self._keep_transcript(step)
+            case rounds.Contribute(attempt, last, ops, arrays):
+                are_sums = all(tuple(op) == _SUM for op in ops)
+                are_integers = all(x.dtype.name in _INTEGERS for x in arrays)
+                require(are_sums and are_integers, "an exchange without masks")
+                self._awaits_results = True
+                # The tag, by which the site will verify the totals, is one more sum.
+                masked = self._mask(message.kind, arrays)
+                message = rounds.Contribute(attempt, last, (*ops, _SUM), masked)
+            case protocol.SiteDone(converged, replica, loss=float(loss)):
+                require(not replica, "this site's own parameters")
+                # Only the coordinator uses the totals of reports, so they need no tag.
+                masked = self._mask(message.kind, [encode_numbers([loss], "the loss")])
+                message = protocol.MaskedDone(converged, masked[:-1])
+            case protocol.MetricSums(step, count, sums, bins):
+                if sums and not self._masker.gives_metrics:
+                    self._masks.note(_TOO_FEW)
+                    sums, bins = {}, [np.zeros_like(x) for x in bins]
+                values = [sums.get(name, 0.0) for name in self._study.sum_names]
+                numbers = encode_numbers(values, "a held-out metric")
+                masked = self._mask(message.kind, [numbers, *bins])
+                message = protocol.MaskedSums(step, count if sums else 0, masked[:-1])
+            case _:
+                is_bare = isinstance(message, End | NonFinite)
+                require(is_bare, f"`{message.kind}` without masks")
+        self._link.send(message)
 
     def _mask(self, kind: str, arrays: Sequence[Array]) -> list[Array]:
         context = kind, self._study.digest, self._masks.told, self._transcript
@@ -286,31 +288,28 @@ class MaskedLink:
     def receive(self) -> Message:
         """Returns the next message, or raises `PolicyError`."""
         message = self._link.receive()
-        if message.kind == "results" and self._awaits_results:
+        if isinstance(message, rounds.Results) and self._awaits_results:
             results = self._masker.verify(message.arrays)
             self._awaits_results = False
             # Sites may differ in their devices, but their integers are the same.
             hashed = [hashlib.sha256(x.tobytes()).hexdigest() for x in results]
             self._transcript = digest(self._transcript, hashed)
-            return Message(message.header, results)
-        if message.kind == "train":
-            self._begin_round(message.header)
-        elif message.kind not in ("rollback", protocol.FINISH):
-            require(False, f"{shorten(ascii(message.kind))} under masks")
+            return rounds.Results(results)
+        if isinstance(message, rounds.Train):
+            self._begin_round(message.instruction, message.keys)
+        elif not isinstance(message, rounds.Rollback | protocol.Finish):
+            refuse(f"{shorten(ascii(message.kind))} under masks")
         return message
 
-    def _begin_round(self, given: dict[str, Any]) -> None:
-        num_sites = self._study.num_sites
-        step, ids = given.get("step", -1), given.get("shard_ids", ())
+    def _begin_round(self, given: Instruction, keys: Any) -> None:
+        """Refuses a round that would void the masks, or adds it to the transcript."""
+        num_sites, step, ids = self._study.num_sites, given.step, given.shard_ids
         for duty in _REFUSED_DUTIES:
-            require(given.get(duty) is False, f"`{duty}` under masks")
-        is_whole = given.get("group") == [*range(num_sites)]
-        require(is_whole or given.get("ends_run"), "a sum over only some of the sites")
-        require(
-            type(ids) is list and all(map(is_count, [step, *ids])), "a malformed round"
-        )
+            require(not getattr(given, duty), f"`{duty}` under masks")
+        is_whole = given.group == tuple(range(num_sites))
+        require(is_whole or given.ends_run, "a sum over only some of the sites")
         if self._transcript is None:
-            self._masks.accept(self._masker, given.get("keys"))
+            self._masks.accept(self._masker, keys)
             self._masker.unseal(self._masks.seals)
             self._transcript = self._find_transcript(step)
         self._saved_transcript = self._transcript
@@ -322,10 +321,8 @@ class MaskedLink:
 
     def _find_transcript(self, step: int) -> str:
         """Equal names do not make checkpoints equal, but equal transcripts do."""
-        name, transcripts = (
-            self._name_checkpoints().get(step),
-            self._masks.file.transcripts,
-        )
+        name = self._name_checkpoints().get(step)
+        transcripts = self._masks.file.transcripts
         require(name in transcripts or not step, f"the state of step {step:,}")
         return transcripts[name] if name and step else ""
 

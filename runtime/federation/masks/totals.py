@@ -11,11 +11,11 @@ from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, is_offer
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
-from diamond.runtime.federation.protocol import KEYS, MOMENTS, ROSTER, SCAN, SEALS
+from diamond.runtime.federation.protocol import MOMENTS, ROSTER, SCAN, SEALS, Keys
 from diamond.runtime.tables.scans import to_scan
 
 QUESTIONS = ROSTER, SEALS, MOMENTS
-EXPECT_KEYS = Expected(KEYS, {"offer": is_offer})
+EXPECT_KEYS = Expected(Keys.kind, {"offer": is_offer})
 
 
 def parse_words(text: Any, size: int) -> Array:

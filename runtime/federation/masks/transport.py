@@ -1,21 +1,23 @@
 """The coordinator's rounds under masks: all sites or none, and only their totals."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.actors.messages import MEASURED, Array, Message
-from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Measured
+from diamond.runtime.actors.rounds.protocol import Done, Instruct, Instruction
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.reception import Guest
 from diamond.runtime.federation.coordinator.transport import SiteTransport, _Member
 from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, decode_numbers
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
+from diamond.runtime.federation.protocol import MaskedDone, MaskedSums, MetricSums
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
@@ -28,7 +30,7 @@ class MaskedExpectations(RoundExpectations):
         reports = super().list_reports(instruction)
         size = len(self._study.sum_names)
         return [
-            _move_to_array(x, "sums", size) if x.kind == protocol.SUMS else x
+            _move_to_array(x, "sums", size) if x.kind == MetricSums.kind else x
             for x in reports
         ]
 
@@ -42,8 +44,7 @@ class MaskedExpectations(RoundExpectations):
 
 
 def _move_to_array(plain: Expected, field: str, size: int) -> Expected:
-    if field not in plain.fields:
-        return plain
+    """Returns `plain` with a first array of `size` numbers in place of a field."""
     fields = {name: x for name, x in plain.fields.items() if name != field}
     return Expected(plain.kind, fields, [("int32", (size, NUM_LIMBS)), *plain.layouts])
 
@@ -54,8 +55,8 @@ class MaskedTransport(SiteTransport):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._expectations = MaskedExpectations(self._study)
-        self._reports: dict[int, list[Message]] = {}  # of evaluations, by step
-        self._dones: list[Message] = []
+        self._reports: dict[int, list[MaskedSums]] = {}  # of evaluations, by step
+        self._dones: list[MaskedDone] = []
         self._losses: list[float] = []
         self._gets_metrics = True
 
@@ -97,54 +98,50 @@ class MaskedTransport(SiteTransport):
         """No site ever lags behind."""
         return False
 
-    def _instruct(self, member: int, site: _Member, message: Message) -> Message:
+    def _instruct(self, member: int, site: _Member, message: Instruct) -> Instruct:
         message = super()._instruct(member, site, message)
         if not site.instruction.restores:
             return message
         offers = {m.guest.site: m.guest.offer for m in self._members.values()}
-        keys = [offers[rank] for rank in sorted(offers)]
-        return Message(message.header | {"keys": keys}, message.arrays)
+        return replace(message, keys=[offers[rank] for rank in sorted(offers)])
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
-        if message.kind == protocol.SUMS:
+        if isinstance(message, MaskedSums):
             self._members[member].evaluates_at = None
             self._add_report(member, message)
-        elif message.kind == "done" and message.arrays:
+        elif isinstance(message, MaskedDone):
             self._add_done(member, message)
         else:
             super()._translate(member, guest, message)
 
-    def _add_done(self, member: int, message: Message) -> None:
+    def _add_done(self, member: int, message: MaskedDone) -> None:
         site, losses = self._members[member], self._losses
         site.asked_at = float("inf")
         self._dones.append(message)
         if len(self._dones) == self._study.num_sites:
             [total] = decode_numbers(_add_arrays(self._dones)[0])
-            losses += [float(total / len(self._dones))] * len(
-                site.instruction.shard_ids
-            )
+            mean = float(total / len(self._dones))
+            losses += [mean] * len(site.instruction.shard_ids)
             self._dones, self._losses = [], []
         # All sites share the list, which is read only once the last has filled it.
-        self._deliveries.append((member, Message(message.header | {"losses": losses})))
+        self._deliveries.append((member, Done(losses, message.converged)))
 
-    def _add_report(self, member: int, message: Message) -> None:
-        study, step = self._study, message.header["step"]
+    def _add_report(self, member: int, message: MaskedSums) -> None:
+        study, step = self._study, message.step
         reports = self._reports.setdefault(step, [])
         reports.append(message)
         if len(reports) < study.num_sites:
             return
         numbers, *bins = _add_arrays(self._reports.pop(step))
-        totals = dict(
-            zip(study.sum_names, map(float, decode_numbers(numbers)), strict=True)
-        )
-        count = sum(report.header["count"] for report in reports)
+        values = map(float, decode_numbers(numbers))
+        totals = dict(zip(study.sum_names, values, strict=True))
+        count = sum(report.count for report in reports)
         try:
             metrics = average_sums(study.session.task, [Sums(totals, count, bins)])
         except (ArithmeticError, ValueError):
             self._note(as_warning(f"no examples can have the metrics of step {step:,}"))
             return
-        header = {"kind": MEASURED, "step": step, "metrics": metrics.overall}
-        self._deliveries.append((member, Message(header | {"sites": []})))
+        self._deliveries.append((member, Measured(step, metrics.overall, [])))
 
     def _deliver_end(self, member: int) -> None:
         count = len(self._deliveries)

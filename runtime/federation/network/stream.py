@@ -290,7 +290,8 @@ def estimate_sent_bytes(message: Message) -> int:
     """Returns what sending a message adds to `num_sent_bytes`.
 
     Example:
-        >>> estimate_sent_bytes(Message({"kind": "done"}))
+        >>> from diamond.runtime.actors.messages import RawMessage
+        >>> estimate_sent_bytes(RawMessage({"kind": "done"}))
         129
     """
     num_full, rest = divmod(sum(map(len, encode_message(message))), CHUNK_BYTES)

@@ -11,7 +11,8 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.actors.messages import READY, Message, encode_message
+from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.protocol import Ready, Saved
 from diamond.runtime.failures import RunError, SetupError, wrap_os_errors
 from diamond.runtime.federation import protocol
 from diamond.runtime.storage.event_log import Event, EventLog, iter_events
@@ -19,7 +20,7 @@ from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 AUDIT_FILE = "audit.jsonl"
 AGREED, SENT = "agreed", "sent"
 # These lines also outlast a power cut. A round does not wait for the disk.
-_DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.MODEL, "saved")
+_DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.Model.kind, Saved.kind)
 
 
 class AuditLog:
@@ -48,7 +49,7 @@ class AuditLog:
         digest, buffers = hashlib.sha256(), encode_message(message)
         for buffer in buffers:
             digest.update(buffer)
-        kind = "ready" if message.kind == READY else message.kind
+        kind = "ready" if isinstance(message, Ready) else message.kind
         size = sum(map(len, buffers))
         fields = {"kind": kind, "bytes": size, "sha256": digest.hexdigest()}
         self._write(SENT, fields, is_durable=kind in _DURABLE_KINDS)

@@ -8,6 +8,7 @@ computes on the way is sent.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,8 @@ from diamond.compiler.islands.island import Group
 from diamond.compiler.islands.server import set_schedule_step
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.check import find_group_problem
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.rounds.state_transfer import replace_arrays
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.checkpoints import leaves
@@ -25,8 +27,7 @@ from diamond.runtime.data import Batch
 from diamond.runtime.federation.expectations import RoundExpectations
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.pieces import SHARED_KINDS
-from diamond.runtime.federation.protocol import LAP, MEANS, is_count
-from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.protocol import Lap, Means, SiteReady, refuse, require
 from diamond.runtime.federation.study import Study
 
 _MOMENTUM_FIELDS = {"mu", "trace"}  # in the states of optax
@@ -120,17 +121,16 @@ class IdleState:
 
     def _check(self, means: Message, end: int) -> Group:
         """Returns the group of `means`, if they fit the exchange before step `end`."""
-        study, ranks = self._study, means.header.get("group")
-        is_next = means.kind == MEANS and means.header.get("step") == end
-        require(is_next, "the means of another step")
-        ranks = ranks if isinstance(ranks, list | tuple) else ()
-        group = tuple(rank for rank in range(study.num_sites) if rank in ranks)
+        if not (isinstance(means, Means) and means.step == end):
+            refuse("the means of another step")
+        study = self._study
+        group = tuple(rank for rank in range(study.num_sites) if rank in means.group)
         is_group = group and not find_group_problem(study.session.scheme, len(group))
         require(is_group, "an exchange with an impossible group")
         batches = self._rounds.list_batches(end - 1, group)
         require(study.follows_from_means(batches), "a state that no means determine")
         layouts = [layout for pieces in batches for layout in pieces.shared]
-        require(list_layouts(means) == layouts, "a mean of other shapes")
+        require(means.layouts == layouts, "a mean of other shapes")
         return group
 
     def take(self, step: int) -> State:
@@ -155,26 +155,25 @@ class CatchUpLink:
 
     def send(self, message: Message) -> None:
         """Forwards a message, and adds the step of the idle state to READY."""
-        if message.kind == READY:
+        if isinstance(message, SiteReady):
             self._ready = message
-            message = Message(message.header | {"held": self._idle.list_held()})
+            message = replace(message, held=self._idle.list_held())
         self._link.send(message)
 
     def receive(self) -> Message:
         """Returns the next message outside a lap, or raises `PolicyError`."""
         message = self._link.receive()
-        while self._ready is not None and message.kind == LAP:
-            header = message.header
-            require(is_count(header.get("to"), self._num_steps), "a malformed lap")
-            step = self._idle.begin_lap(header.get("from"), str(header.get("history")))
-            while step < header["to"]:
+        while self._ready is not None and isinstance(message, Lap):
+            require(message.to <= self._num_steps, "a malformed lap")
+            step = self._idle.begin_lap(message.from_, message.history)
+            while step < message.to:
                 step = self._idle.apply(self._link.receive())
-            if header.get("reports"):
+            if message.reports:
                 self.send(self._ready)
             message = self._link.receive()
         is_first, self._ready = self._ready is not None, None
-        if message.kind == "train" and not message.header.get("catches_up"):
+        if isinstance(message, Train) and not message.instruction.catches_up:
             self._idle.hold(None)
-            if is_first and message.header.get("receives_state"):
+            if is_first and message.instruction.receives_state:
                 self._idle.note("getting the state of another site, while all wait")
         return message

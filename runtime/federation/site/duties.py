@@ -7,7 +7,8 @@ import numpy as np
 
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import make_zeros
-from diamond.runtime.actors.messages import READY, Array, Message
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.state_transfer import import_replica, replace_arrays
 from diamond.runtime.checkpoints import leaves
@@ -15,10 +16,9 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.federation import protocol
 from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.protocol import MetricSums, SiteReady, require
 from diamond.runtime.federation.site.catch_up import IdleState
-from diamond.runtime.federation.site.guard import require
 from diamond.runtime.federation.study import Study
 from diamond.runtime.training.evaluation.site_metrics import (
     Sums,
@@ -70,12 +70,10 @@ class SiteDuties:
             examples, rows = self._read_held_out()
             study.binned.mark_targets(examples["y"][rows])
 
-    def announce(self) -> Message:
+    def announce(self) -> SiteReady:
         """Tells what the site would train, and from which checkpoints it can."""
-        header = {"digest": self._study.digest, "start": self._study.start_sketch}
-        return Message(
-            {"kind": READY, "saved": self._models.list_histories(), **header}
-        )
+        study, saved = self._study, self._models.list_histories()
+        return SiteReady(saved, study.digest, study.start_sketch, held=[])
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads this site's rows of a batch."""
@@ -153,7 +151,7 @@ class SiteDuties:
             else:
                 saved = model if saves_mean else state
                 self._models.save(saved, self.get_history(), is_common=is_common)
-            yield Message({"kind": "saved", "step": step})
+            yield Saved(step)
         if instruction.evaluates:
             yield self._evaluate(model, step)
 
@@ -183,5 +181,4 @@ class SiteDuties:
             if step and metrics:
                 self._keep_metrics(step, metrics)
             sums = Sums({}, 0, [np.zeros_like(counts) for counts in sums.bins])
-        header = {"step": step, "count": sums.num_examples, "sums": sums.totals}
-        return Message({"kind": protocol.SUMS, **header}, sums.bins)
+        return MetricSums(step, sums.num_examples, sums.totals, sums.bins)

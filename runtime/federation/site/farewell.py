@@ -18,31 +18,30 @@ from diamond.runtime.data.paths import find_file
 from diamond.runtime.failures import DataError, InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.protocol import QuotaError
-from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_result
-from diamond.runtime.federation.site.guard import list_layouts, require
+from diamond.runtime.federation.protocol import QuotaError, refuse, require
+from diamond.runtime.federation.results import (
+    get_model_step,
+    is_sound,
+)
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.model_inputs import CALL
-
-_DECLINE = Message({"kind": protocol.DECLINE})
 
 
 def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
     """Says that the site has the model of `step`, and sends it if it is asked to."""
     # As an array, since a tokenizer can exceed the limit of a header.
     inputs = np.frombuffer(encode_inputs(study), np.uint8)
-    link.send(Message({"kind": protocol.HAS_MODEL, "inputs": inputs.size}))
-    if link.receive().kind == protocol.SEND_MODEL:
+    link.send(protocol.HasModel(inputs.size))
+    if isinstance(link.receive(), protocol.SendModel):
         # Only the exchanges have shaped this model, so it tells the coordinator nothing
         # that it has not seen.
         model = models.read_model(step)
-        header = {"kind": protocol.MODEL}
         try:
-            link.send(Message(header, [*model, inputs]) if model else _DECLINE)
+            link.send(protocol.Model([*model, inputs]) if model else protocol.Decline())
         except QuotaError:
-            link.send(_DECLINE)
+            link.send(protocol.Decline())
         link.receive()
 
 
@@ -134,24 +133,23 @@ def obtain_model(
     Raises:
         RunError: If the coordinator has no model to give.
     """
-    is_finish = finish.kind == protocol.FINISH and is_result(finish.header)
-    require(is_finish, "more after the last step")
-    result = {key: finish.header[key] for key in RESULT_KEYS}
-    step, history = get_model_step(result), finish.header.get("history")
-    if (
-        history
-        and [step, history] in models.list_histories()
-        and models.has_model(step)
-    ):
+    if not (isinstance(finish, protocol.Finish) and is_sound(finish)):
+        refuse("more after the last step")
+    result, history = finish.result, finish.history
+    step = get_model_step(result)
+    is_saved = history and [step, history] in models.list_histories()
+    if is_saved and models.has_model(step):
         return result
-    link.send(Message({"kind": protocol.SEND_MODEL}))
+    link.send(protocol.SendModel())
     answer = link.receive()
-    if answer.kind == protocol.DECLINE:
+    if isinstance(answer, protocol.Decline):
         raise RunError(
             "the run has ended without this site, and the coordinator lacks the "
             "model: ask another site for its run directory"
         )
-    is_model = list_layouts(answer) == study.replica_layouts
-    require(answer.kind == protocol.MODEL and is_model, "the use of a foreign model")
+    is_model = answer.layouts == study.replica_layouts
+    require(
+        isinstance(answer, protocol.Model) and is_model, "the use of a foreign model"
+    )
     models.write_model(step, answer.arrays, result["steps"])
     return result

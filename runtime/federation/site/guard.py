@@ -5,7 +5,7 @@ other examples, a shorter round, an extra evaluation, a replica or a state out o
 """
 
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import replace
 from functools import cache
 from statistics import fmean
 
@@ -14,16 +14,23 @@ from diamond.dsl.vocabulary import NoCompression, Policy, Quorum
 from diamond.dsl.vocabulary.queries.members import find_outer_replicas
 from diamond.runtime.actors.check import find_group_problem
 from diamond.runtime.actors.job import NonFiniteLossError
-from diamond.runtime.actors.messages import NON_FINITE, READY, Layouts, Message
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.protocol import NonFinite, Ready
 from diamond.runtime.actors.rounds.protocol import (
-    CONTRIBUTE,
+    AdoptState,
+    Contribute,
+    Done,
+    Instruct,
     Instruction,
-    decode_instruction,
+    Regroup,
+    Results,
+    Rollback,
+    Train,
 )
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import check_finite
-from diamond.runtime.federation.protocol import PolicyError, is_count
+from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.study import Study
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
@@ -32,18 +39,11 @@ class FinishedError(Exception):
     """The run has ended while this site was late or waiting. Has the FINISH message."""
 
 
-def require(condition: object, request: str) -> None:
-    """Raises `PolicyError` about the coordinator's `request` unless `condition`."""
-    if not condition:
-        raise PolicyError(
-            f"the coordinator asked for {request}, which the scheme does not call for; "
-            "nothing was sent in reply"
-        )
-
-
-def list_layouts(message: Message) -> Layouts:
-    """Returns the types and shapes of a message's arrays."""
-    return [(array.dtype.name, array.shape) for array in message.arrays]
+def receive_answer(link: Link) -> protocol.Gathered:
+    """Returns the answer to a site's question, or raises `PolicyError`."""
+    if not isinstance(answer := link.receive(), protocol.Gathered):
+        refuse("an early start")
+    return answer
 
 
 class GuardedLink:
@@ -73,77 +73,62 @@ class GuardedLink:
         self.history = ""
         self._instruction = Instruction()
         self._end: int | None = None  # steps taken after this round, if it has a state
-        self._awaited = "train"
+        self._awaited: tuple[type[Message], ...] = (Train,)  # the possible replies
         self._has_sent_replica = False
 
     def send(self, message: Message) -> None:
         """Forwards a message, and notes which reply it calls for."""
-        if message.kind == NON_FINITE:  # The text of an error stays at its site.
-            header = {k: x for k, x in message.header.items() if k != "reason"}
-            message = Message(header)
-        elif self._study.skips_batches:
+        if self._study.skips_batches:
             self._check_finite(message)
-        if message.kind == READY:
-            self._awaited, self._end, self._has_sent_replica = "train", None, False
-        elif message.kind == CONTRIBUTE:
-            self._awaited = "results"
-        elif message.kind == "done":
-            self._awaited, self._has_sent_replica = "train", bool(message.arrays)
-            # The loss of a single step would stand on fewer examples than an exchange.
-            header = dict(message.header)
-            losses = header.pop("losses")
-            header["loss"] = fmean(losses) if losses else None
-            message = Message(header, message.arrays)
+        match message:
+            case NonFinite():  # The text of an error stays at its site.
+                message = replace(message, reason=None)
+            case Ready():
+                self._awaited, self._end, self._has_sent_replica = (Train,), None, False
+            case Contribute():
+                self._awaited = Results, Regroup
+            case Done(losses, converged, replica):
+                self._awaited, self._has_sent_replica = (Train,), bool(replica)
+                # The loss of one step would tell of fewer examples than an update does.
+                loss = fmean(losses) if losses else None
+                message = protocol.SiteDone(converged, replica, loss=loss)
         self._link.send(message)
 
     def _check_finite(self, message: Message) -> None:
         """Raises `NonFiniteError` for a message that would get the site dropped."""
         try:
-            check_finite(message.header, message.arrays)
+            check_finite(message)
         except ValueError as error:
-            if self._end and message.kind in (CONTRIBUTE, "done"):
+            if self._end and isinstance(message, Contribute | Done):
                 raise NonFiniteLossError(str(error), self._end) from None
             raise NonFiniteError(str(error), self._instruction.step) from None
 
     def receive(self) -> Message:
         """Returns the next message, or raises `FinishedError` or `PolicyError`."""
         message = self._link.receive()
-        match message.kind, self._awaited:
-            case protocol.FINISH, _:
-                raise FinishedError(message)
-            case "rollback", _:
-                pass
-            case "train", "train" | "state":
+        if isinstance(message, protocol.Finish):
+            raise FinishedError(message)
+        if not isinstance(message, (Rollback, *self._awaited)):
+            refuse(f"{shorten(ascii(message.kind))} out of turn")
+        # Results need no check, as `PiecewiseLink` has compared their shapes.
+        match message:
+            case Train():
                 self._check_round(message)
-            case "regroup", "results":
+            case Regroup():
                 self._check_regroup(message)
-            case "results", "results":
-                pass  # `PiecewiseLink` has held them against the contribution.
-            case "state", "state":
+            case AdoptState(arrays):
                 step = self._instruction.clock
-                layouts = self._study.list_common_layouts(step)
-                is_whole = list_layouts(message) == layouts
-                # Another step would bring the next exchange forward.
-                is_current = is_whole and message.arrays[0] == step
+                is_whole = message.layouts == self._study.list_common_layouts(step)
+                # A state of another step would bring the next exchange forward.
+                is_current = is_whole and arrays[0] == step
                 require(is_current, "the adoption of a foreign state")
-                self._awaited = "train"
-            case kind, _:
-                require(False, f"{shorten(ascii(kind))} out of turn")
+                self._awaited = (Train,)
         return message
 
-    def _read(self, message: Message) -> Instruction:
-        """Decodes an instruction, and checks its types, rank and group."""
-        for field in fields(Instruction):
-            value = message.header.get(field.name, ...)
-            if isinstance(field.default, tuple):
-                is_valid = isinstance(value, list | tuple) and all(map(is_count, value))
-            elif isinstance(field.default, bool):
-                is_valid = isinstance(value, bool)
-            else:
-                is_valid = is_count(value) or value is field.default is None
-            require(is_valid, f"a round with a malformed `{field.name}`")
-        instruction = decode_instruction(message)
-        self.history = shorten(str(message.header.get("history")))
+    def _read(self, message: Instruct) -> Instruction:
+        """Returns a message's instruction, once its rank and group are checked."""
+        instruction = message.instruction
+        self.history = shorten(str(message.history))
         if not instruction.ends_run:
             group, ranks = instruction.group, range(self._study.num_sites)
             require(instruction.rank == self._site, "the work of another site")
@@ -154,10 +139,11 @@ class GuardedLink:
             )
         return instruction
 
-    def _check_round(self, message: Message) -> None:
+    def _check_round(self, message: Train) -> None:
+        """Refuses a round that is not the next one of the scheme, with its duties."""
         study, given = self._study, self._read(message)
         step = given.clock
-        has_state = self._end is not None and self._awaited != "state"
+        has_state = self._end is not None and AdoptState not in self._awaited
         require(
             # A run that is made longer resumes where it ended.
             given.step == step and (study.is_round_end(step) or given.restores),
@@ -199,13 +185,15 @@ class GuardedLink:
                 "this site's uncompressed parameters",
             )
         if message.arrays:
-            is_mean = list_layouts(message) == study.replica_layouts
+            is_mean = message.layouts == study.replica_layouts
             require(is_mean and self._has_sent_replica, "the use of a foreign model")
         self._instruction, self._end = given, end
         self._has_sent_replica = False
-        self._awaited = "state" if given.receives_state else "train"
+        # If the sender of a state is lost, a new instruction comes in its place.
+        self._awaited = (AdoptState, Train) if given.receives_state else (Train,)
 
-    def _check_regroup(self, message: Message) -> None:
+    def _check_regroup(self, message: Regroup) -> None:
+        """Refuses to contribute again, except to this exchange or to a later one."""
         study, given = self._study, self._read(message)
         assert self._end is not None
         end = given.clock + 1

@@ -20,7 +20,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.roles import warm_up_island
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.transports.interface import Link
@@ -44,7 +44,7 @@ from diamond.runtime.federation.network.site import (
     enroll,
 )
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
-from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.protocol import QuotaError, refuse, require
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.relay import PiecewiseLink
 from diamond.runtime.federation.results import decode_result, get_model_step
@@ -53,7 +53,7 @@ from diamond.runtime.federation.site.audit import AuditLog, copy_consents
 from diamond.runtime.federation.site.catch_up import CatchUpLink
 from diamond.runtime.federation.site.consent import Earlier
 from diamond.runtime.federation.site.duties import SiteDuties
-from diamond.runtime.federation.site.guard import FinishedError, GuardedLink, require
+from diamond.runtime.federation.site.guard import FinishedError, GuardedLink
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.federation.site.progress import ProgressLink
@@ -206,9 +206,8 @@ class _Site:
                 except ConnectionError:
                     raise
                 except BaseException as error:
-                    cause = protocol.classify_failure(error)
                     with contextlib.suppress(RunError):  # of the quota or the log
-                        link.send(Message({"kind": protocol.FAIL, "cause": cause}))
+                        link.send(protocol.Fail(protocol.classify_failure(error)))
                     raise
         finally:
             self.meter.count(link.num_bytes)
@@ -218,10 +217,12 @@ class _Site:
             raise ValueError("sent larger arrays than the plan has")
 
     def _attend(self, link: Link) -> dict[str, Any]:
-        link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
-        self._check_offer(offer := link.receive())
+        link.send(protocol.Hello(protocol.read_version()))
+        if not isinstance(offer := link.receive(), protocol.Offer):
+            refuse("work before it had sent a scheme")
+        self._check_offer(offer)
         self._backoff = 1.0
-        rules = FORMAT_2 if offer.header.get("format", 2) == 2 else CURRENT
+        rules = FORMAT_2 if offer.format == 2 else CURRENT
         study = self._study = self._study or self._prepare(link, rules)
         site, policies = self._identity.site, list(self.meter.policies.values())
         leaving = LeavingLink(link, self._progress.note)
@@ -256,22 +257,16 @@ class _Site:
             farewell.offer_model(link, get_model_step(result), study, self._models)
         return result
 
-    def _check_offer(self, offer: Message) -> None:
+    def _check_offer(self, offer: protocol.Offer) -> None:
         """Checks that the run, its plugins and its scheme are the expected ones."""
-        text, run, plugins = map(offer.header.get, ("text", "run", "plugins"))
-        require(offer.kind == protocol.SCHEME, "work before it had sent a scheme")
-        if not (
-            isinstance(text, str) and isinstance(run, str) and type(plugins) is dict
-        ):
-            raise SetupError("the coordinator has sent a malformed scheme")
-        if self._file.accepted and self._file.run != run:
+        if self._file.accepted and self._file.run != offer.run:
             raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
-        protocol.check_plugins(plugins, self._options.plugins)
-        self._listing = model_transfer.parse_listing(offer.header.get("model"))
+        protocol.check_plugins(offer.plugins, self._options.plugins)
+        self._listing = model_transfer.parse_listing(offer.model)
         # Consent covers the files, whether or not the coordinator has marked its text.
-        text = model_transfer.mark_scheme(text, self._listing)
+        text = model_transfer.mark_scheme(offer.text, self._listing)
         self._may_fetch &= text == self._text
-        self._tokenizer = offer.header.get("tokenizer")
+        self._tokenizer = offer.tokenizer
         farewell.check_tokenizer(self._study, self._tokenizer)
         if self._study is not None and text != self._text:
             raise SetupError(
@@ -279,8 +274,8 @@ class _Site:
             )
         if self._file.accepted != _digest(text):
             self._file.result = None
-        self._text, self._file.run = text, run
-        self._num_restarts = offer.header.get("restarts", 0)
+        self._text, self._file.run = text, offer.run
+        self._num_restarts = offer.restarts
         if self._num_restarts != self._file.num_restarts:
             self._study = self._file.result = None
 

@@ -15,10 +15,12 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.federation import protocol
+from diamond.runtime.federation.protocol import Leave, MaskedDone, SiteDone
 from diamond.runtime.system.stop_signals import list_stop_signals
 
 
@@ -70,16 +72,18 @@ class LeavingLink:
 
     def send(self, message: Message) -> None:
         """Forwards a message, after a LEAVE if it ends the site's last round."""
-        if message.kind == READY:  # After a rollback, there is nothing left to save.
+        if isinstance(
+            message, Ready
+        ):  # After a rollback, there is nothing left to save.
             self._is_training = False
             self._stop_if_asked()
-        elif message.kind == "done" and self._stop:
+        elif isinstance(message, SiteDone | MaskedDone) and self._stop:
             # The coordinator deals the next round as soon as it has every "done".
-            self._link.send(Message({"kind": protocol.LEAVE}))
+            self._link.send(Leave())
         self._link.send(message)
 
     def receive(self) -> Message:
         """Returns the coordinator's next message."""
         message = self._link.receive()
-        self._is_training |= message.kind == "train"
+        self._is_training |= isinstance(message, Train)
         return message

@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.network.stream import estimate_sent_bytes
-from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.protocol import QuotaError, decode_at_site
 from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.policy.daily_limit import charge_bytes
@@ -84,5 +84,5 @@ class MeteredLink:
         self._connection.send(message)
 
     def receive(self) -> Message:
-        """Blocks until the coordinator's next message arrives."""
-        return self._connection.receive()
+        """Waits for the coordinator's next message, and decodes its fields."""
+        return decode_at_site(self._connection.receive())

@@ -5,7 +5,9 @@ from pathlib import Path
 from statistics import fmean
 
 from diamond.runtime.actors.journal import choose_log_interval
-from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.rounds.protocol import Done, Rollback, Train
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.federation.study import Study
@@ -33,15 +35,15 @@ class ProgressLink:
     def send(self, message: Message) -> None:
         """Forwards a message."""
         self._link.send(message)
-        if message.kind == READY:
+        if isinstance(message, Ready):
             self._step = None
             write_presence(self._run_dir, is_waiting=True)
             self._progress.stop()
             self._progress.note("ready; waiting for the next round")
-        elif message.kind == "done" and self._step is not None:
-            self._report(self._step, message.header["losses"])
-            if CONVERGED in message.header:  # A round of learning by sums has one step.
-                self._report_pass(self._step + 1, message.header[CONVERGED])
+        elif isinstance(message, Done) and self._step is not None:
+            self._report(self._step, message.losses)
+            if message.converged is not None:  # Such a model has rounds of one step.
+                self._report_pass(self._step + 1, message.converged)
 
     def _report_pass(self, step: int, is_done: bool) -> None:
         if is_done:
@@ -71,14 +73,14 @@ class ProgressLink:
     def receive(self) -> Message:
         """Returns the next message."""
         message = self._link.receive()
-        if message.kind == "train":
-            step = message.header["step"]
+        if isinstance(message, Train):
+            step = message.instruction.step
             if self._step is None:
                 write_presence(self._run_dir)
                 self._log.rewind(step)
                 self._progress.start(step, max(step, self._study.num_steps))
                 self._losses, self._window_start = [], time.monotonic()
             self._step = step
-        elif message.kind == "rollback":
+        elif isinstance(message, Rollback):
             self._progress.note("the run goes back to its latest checkpoint")
         return message

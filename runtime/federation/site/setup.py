@@ -9,7 +9,6 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.roles import has_private_files
-from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.preflight import preflight
@@ -21,7 +20,8 @@ from diamond.runtime.data.sites.encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.site.guard import require
+from diamond.runtime.federation.protocol import refuse, require
+from diamond.runtime.federation.site.guard import receive_answer
 from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.policy.daily_limit import check_run
 from diamond.runtime.policy.enforcement import limit_passes
@@ -84,7 +84,7 @@ class SiteSetup:
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
             own = scan()
             show(self._preview(), own[self.site])
-            scans = self._gather(link, protocol.SCAN, own[self.site])["values"]
+            scans = self._gather(link, protocol.Scan(own[self.site])).values
             # A site that comes late has to scale its rows as the others do.
             own[self.site] = None
             return [scans] * self._num_sites
@@ -96,22 +96,22 @@ class SiteSetup:
             may_not_fit = get_folder(scheme.model)
             show(self._preview() if may_not_fit else (data, self._plan_alone(data)))
         mark = summaries.mark_data(data, salt) if has_private_files(scheme) else ""
-        answer = self._gather(link, protocol.SUMMARY, summary, mark)
-        gathered, warnings = answer["values"], answer.get("warnings")
-        for warning in warnings if isinstance(warnings, list) else ():
-            self.note(as_warning(clean_text(str(warning))))
+        answer = self._gather(link, protocol.Summary(summary, mark))
+        gathered = answer.values
+        for warning in answer.warnings:
+            self.note(as_warning(clean_text(warning)))
         for value in gathered:
             try:
                 summaries.check_summary(value, scheme)
             except ValueError:
-                require(False, "the use of malformed counts")
+                refuse("the use of malformed counts")
         # All must keep the training counts of the start, but it evaluates its own rows.
         gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
         # Again, since the coordinator's means and categories can make other cells.
         self._check(study)
         preflight(study.session, self.note, self._num_sites)
-        return study, answer.get("has_changed") is True
+        return study, answer.has_changed
 
     def open_alone(self, gather: GatherResults) -> tuple[Dataset, Study]:
         """Like `open_study`, as if all sites had this site's data. Sends nothing."""
@@ -162,12 +162,9 @@ class SiteSetup:
         study.known_tokenizer = self.known_tokenizer
         return study
 
-    def _gather(
-        self, link: Link, kind: str, value: Any, mark: str = ""
-    ) -> Mapping[str, Any]:
-        link.send(Message({"kind": kind, "value": value, "mark": mark}))
-        answer = link.receive()
-        values: Any = answer.header.get("values")
-        is_complete = isinstance(values, list) and len(values) == self._num_sites
-        require(answer.kind == protocol.GATHERED and is_complete, "an early start")
-        return answer.header
+    def _gather(self, link: Link, question: protocol.Question) -> protocol.Gathered:
+        """Sends this site's value, and waits for the values of all sites."""
+        link.send(question)
+        answer = receive_answer(link)
+        require(len(answer.values) == self._num_sites, "an early start")
+        return answer

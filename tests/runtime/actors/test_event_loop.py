@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.runtime.actors.event_loop import run_event_loop
-from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.protocol import End, Ready
 from diamond.runtime.failures import RunError
 from tests.helpers.threads import ThreadTransport
 
@@ -22,11 +22,11 @@ def run_members(fates, start_times):
     def run(member, link):
         start_times.append(transport.now())
         if fates[member] in ("trains", "crashes"):
-            link.send(Message({"kind": READY}))
+            link.send(Ready())
         if fates[member] == "trains":
             link.receive()
         if fates[member] == "ends":
-            link.send(Message({"kind": "end"}))
+            link.send(End())
 
     coordinator = SimpleNamespace(
         step=0, deadline=math.inf, receive=receive, remove_member=lambda *_: []

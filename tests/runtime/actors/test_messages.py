@@ -12,7 +12,7 @@ import pytest
 from diamond.runtime.actors.messages import (
     DTYPES,
     MalformedError,
-    Message,
+    RawMessage,
     decode_message,
     encode_message,
 )
@@ -49,7 +49,7 @@ def test_every_numeric_dtype_keeps_its_values():
     assert {"bfloat16", "int4", "float8_e4m3fn", "bool"} < set(DTYPES)
     arrays = [np.ones((2, 1), dtype) for dtype in DTYPES.values()]
     arrays.append(np.array([1.5, 2], ">f4"))  # as read from another machine's file
-    decoded = decode(b"".join(encode_message(Message({"kind": "a"}, arrays))))
+    decoded = decode(b"".join(encode_message(RawMessage({"kind": "a"}, arrays))))
     for array, sent in zip(decoded.arrays, arrays, strict=True):
         assert (array.dtype.name, array.tolist()) == (sent.dtype.name, sent.tolist())
 
@@ -138,6 +138,6 @@ def test_a_fuzz_finds_no_other_outcome():
         else:
             assert type(message.header["kind"]) is str
             assert all(array.dtype.name in DTYPES for array in message.arrays)
-            outcomes[Message] += 1
+            outcomes[RawMessage] += 1
     assert len(outcomes) == 4
     assert min(outcomes.values()) >= 10

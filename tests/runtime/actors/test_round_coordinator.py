@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 from diamond.compiler.islands.collectives import Contribution
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.actors.ledger import ShardLedger
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.protocol import (
+    Done,
     RoundConfig,
-    decode_instruction,
+    ShareState,
     encode_contributions,
 )
 from diamond.runtime.training.controller import RunController
@@ -67,7 +68,7 @@ class Simulation:
     def sit(self, number):
         if number in self.members:
             self.members[number] = Simulated()
-            self.say(number, Message({"kind": "sit"}))
+            self.say(number, Ready())
 
     def say(self, number, message):
         if number in self.members:
@@ -85,7 +86,7 @@ class Simulation:
         member = self.members.get(number)
         if member is None:
             return
-        kind = message.header["kind"]
+        kind = message.kind
         if kind == "rollback":
             self.sit(number)
         elif kind == "state":
@@ -97,12 +98,12 @@ class Simulation:
             self.finish(number)
         elif kind == "regroup":
             shard_ids = member.instruction.shard_ids
-            member.instruction = decode_instruction(message)
+            member.instruction = message.instruction
             assert member.instruction.rank in member.instruction.group
             object.__setattr__(member.instruction, "shard_ids", shard_ids)
             self.meet(number)
         else:
-            self.go(number, decode_instruction(message), *message.arrays)
+            self.go(number, message.instruction, *message.arrays)
 
     def go(self, number, instruction, mean=0):
         member = self.members[number]
@@ -113,7 +114,7 @@ class Simulation:
             return
         assert instruction.rank in instruction.group
         if instruction.sends_state:
-            self.say(number, Message({"kind": "give"}, [member.agreed]))
+            self.say(number, ShareState([member.agreed]))
         member.instruction = instruction
         if not instruction.receives_state:
             self.train(number)
@@ -144,10 +145,10 @@ class Simulation:
 
     def finish(self, number):
         member = self.members[number]
-        said = {"kind": "done", "losses": [0.0] * len(member.instruction.shard_ids)}
+        losses = [0.0] * len(member.instruction.shard_ids)
         # What is not exchanged yet is so in the report.
         own = [member.own.astype(float)] if member.instruction.sends_replica else []
-        self.say(number, Message(said, own))
+        self.say(number, Done(losses, arrays=own))
 
     def run(self, num_members):
         """Returns how often each lot is in the last state, and the meetings."""

@@ -1,5 +1,7 @@
 """A robust mean under the actor engine, beside members that are faulty or lost."""
 
+from dataclasses import replace
+
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -7,7 +9,6 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.actors import replay
 from diamond.runtime.actors.check import check_scheme
-from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds.protocol import RoundConfig
 from diamond.runtime.actors.rounds.witnesses import take_medians
 from diamond.runtime.failures import SetupError
@@ -27,7 +28,7 @@ class Forged(Simulation):
     def say(self, number, message):
         given = number in self.members and self.members[number].instruction
         if given and given.rank == 0 and message.kind == self.kind and message.arrays:
-            message = Message(message.header, [x + 1000 for x in message.arrays])
+            message = replace(message, arrays=[x + 1000 for x in message.arrays])
             self.num_forged += 1
         super().say(number, message)
 

@@ -10,20 +10,29 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Int8, Policy
-from diamond.runtime.actors.messages import READY, Message
-from diamond.runtime.actors.rounds.protocol import Instruction, encode_instruction
+from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.rounds.protocol import (
+    AdoptState,
+    Done,
+    Instruction,
+    Regroup,
+    Results,
+    Train,
+)
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.expectations import Expectations, Expected
-from diamond.runtime.federation.protocol import PolicyError, QuotaError
+from diamond.runtime.federation.protocol import PolicyError, QuotaError, SendModel
 from diamond.runtime.federation.record import SiteFile, read_site_file
 from diamond.runtime.federation.site.guard import GuardedLink
 from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.study import check_site_scheme, plan_study
 from tests.helpers.studies import write_scheme
+from tests.helpers.wire import deliver
 
 DIGITS = "digits { batch = 24 }"
 FIRST = Instruction(group=(0, 1), rank=1, shard_ids=(1, 3, 5, 7), restores=True)
@@ -50,23 +59,23 @@ class MockCoordinator:
         self.queue, self.heard = deque(), []
         policies = [Policy(compression=(Int8(),))]
         self.guard = GuardedLink(self, study or make_study(), 1, policies)
-        self.guard.send(Message({"kind": READY}))
+        self.guard.send(Ready())
 
     def send(self, message):
         self.heard.append(message)
 
     def receive(self):
-        return self.queue.popleft()
+        return deliver(self.queue.popleft())
 
     def tell(self, message):
         is_round = isinstance(message, Instruction)
-        self.queue.append(encode_instruction(message) if is_round else message)
+        self.queue.append(Train(message) if is_round else message)
         return self.guard.receive()
 
     def finish(self, instruction):
         self.tell(instruction)
         losses = [1.0, 2.0, 3.0, 6.0][: len(instruction.shard_ids)]
-        self.guard.send(Message({"kind": "done", "losses": losses}))
+        self.guard.send(Done(losses))
         return self
 
 
@@ -113,24 +122,34 @@ def test_a_replica_that_differs_needs_the_codec_none():
 def test_a_site_evaluates_no_model_that_the_coordinator_chose():
     model = zeros(make_study().replica_layouts)
     with pytest.raises(PolicyError, match="foreign model"):
-        MockCoordinator().finish(FIRST).tell(encode_instruction(SECOND, model))
+        MockCoordinator().finish(FIRST).tell(Train(SECOND, model))
 
 
 def test_a_state_cannot_bring_the_exchange_forward():
     def offer(step):
         mock, arrays = MockCoordinator(), zeros(make_study().list_common_layouts(4))
         mock.tell(JOINING)
-        return mock.tell(Message({"kind": "state"}, [np.int32(step), *arrays[1:]]))
+        return mock.tell(AdoptState([np.int32(step), *arrays[1:]]))
 
     assert offer(4).kind == "state"
     with pytest.raises(PolicyError, match="foreign state"):
         offer(7)
 
 
-@pytest.mark.parametrize("kind", ["state", "results", "regroup", "send model", "\x1b"])
-def test_messages_out_of_turn_are_refused(kind):
+@pytest.mark.parametrize(
+    "message",
+    [
+        AdoptState(),
+        Results(),
+        Regroup(SECOND),
+        SendModel(),
+        RawMessage({"kind": "\x1b"}),
+    ],
+    ids=lambda message: ascii(message.kind),
+)
+def test_messages_out_of_turn_are_refused(message):
     with pytest.raises(PolicyError, match="out of turn") as caught:
-        MockCoordinator().finish(FIRST).tell(Message({"kind": kind}))
+        MockCoordinator().finish(FIRST).tell(message)
     assert str(caught.value).isprintable()
 
 

@@ -6,12 +6,13 @@ import threading
 import pytest
 from click.testing import CliRunner
 
-from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.actors.transports.threads import MemberThread
 from diamond.runtime.cli.commands.explain import explain
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.network import traffic
-from diamond.runtime.federation.pieces import PIECE, Pieces
+from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.protocol import Piece
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -38,7 +39,7 @@ def list_on_the_wire(contribution):
     pieces = Pieces(contribution.header["ops"], layouts, 4)
     up = pieces.split(contribution.arrays, 1)
     down = [pieces.evaluate(i, [arrays] * 4)[1] for i, arrays in enumerate(up)]
-    return [[Message({"kind": PIECE}, x) for x in each] for each in (up, down)]
+    return [[Piece(x) for x in each] for each in (up, down)]
 
 
 @pytest.mark.slow
@@ -55,7 +56,7 @@ def test_the_estimate_is_what_a_member_sends_and_gets(tmp_path, monkeypatch, nam
             up.extend(sent)
             down.extend(received)
         elif message.kind in ("done", "train"):  # without the last model
-            (up if message.kind == "done" else down).append(Message(message.header))
+            (up if message.kind == "done" else down).append(RawMessage(message.header))
         return message
 
     monkeypatch.setattr(MemberThread, "send", lambda self, m: send(self, watch(m)))

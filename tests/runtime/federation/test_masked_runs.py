@@ -105,10 +105,10 @@ def test_four_sites_end_with_the_simulated_bits_and_send_only_noise(
     assert not any(result.sites)
 
     for messages in received.values():
-        for kind in ("piece", "done", protocol.SUMS):
+        for kind in ("piece", "done", "sums"):
             assert find_uniformity(messages, kind) > 1e-9
         # READY tells of the initial weights, and MODEL has the common model.
-        others = [m for m in messages if m.kind not in ("sit", protocol.MODEL)]
+        others = [m for m in messages if m.kind not in ("sit", "model")]
         assert not any(list_floats([*map(read_json, others)]))
         assert all(x.dtype.kind in "iu" for m in others for x in m.arrays)
     [code] = {read_masks(study.site_dir(site)).roster for site in range(4)}
@@ -157,10 +157,10 @@ def test_all_wait_for_a_lost_site_and_none_is_added(consortium, monkeypatch):
     study = consortium(f"{MASKED}; {DILOCO}", train="checkpoint = 4", steps=24)
     ask, once = DescribingLink._ask, threading.Lock()
 
-    def leave_before_the_first_sum(link, kind, value):
-        if kind == protocol.MOMENTS and once.acquire(blocking=False):
+    def leave_before_the_first_sum(link, question):
+        if question.kind == protocol.MOMENTS and once.acquire(blocking=False):
             raise KilledError
-        return ask(link, kind, value)
+        return ask(link, question)
 
     monkeypatch.setattr(DescribingLink, "_ask", leave_before_the_first_sum)
     study.sites[1].at[12], study.coordinator.at[20] = kill, kill
@@ -245,7 +245,7 @@ def test_a_site_is_lost_in_the_last_evaluation(consortium, monkeypatch):
     send, once = MaskedLink.send, threading.Lock()
 
     def leave(link, message):
-        is_last = message.kind == protocol.SUMS and message.header["step"] == 8
+        is_last = message.kind == "sums" and message.header["step"] == 8
         if is_last and once.acquire(blocking=False):
             raise KilledError
         send(link, message)

@@ -1,6 +1,5 @@
 """What a mock coordinator learns from masked sites, and what it cannot make them do."""
 
-import json
 from collections import deque
 from types import SimpleNamespace
 
@@ -10,12 +9,13 @@ from scipy.stats import chisquare
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import (
-    CONTRIBUTE,
-    SHARE_STATE,
+    Contribute,
     Instruction,
-    encode_instruction,
+    ShareState,
+    Train,
 )
 from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.failures import RunError, SetupError
@@ -24,10 +24,18 @@ from diamond.runtime.federation.masks.numbers import decode_numbers
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.masks.tags import CHUNK
 from diamond.runtime.federation.network import certificates
-from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.protocol import (
+    Gathered,
+    MetricSums,
+    PolicyError,
+    SiteDone,
+    SiteReady,
+    Summary,
+)
 from diamond.runtime.policy.enforcement import check_enforceable
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import moments
+from tests.helpers.wire import deliver as deliver_to_site
 
 SCHEME = """mesh { site = 3 }
 replicas over site { centralization = allreduce(masked = true, weights = examples) }
@@ -63,28 +71,25 @@ class Site:
         self.link = MaskedLink(self.wire, self.masks, study, models)
 
     def ready(self):
-        self.send({"kind": READY, "saved": self.histories})
-        return self.sent[-2].header["offer"]
+        self.send(SiteReady(self.histories, "scheme", [1.0, 0.0], []))
+        return self.sent[-2].offer
 
-    def send(self, header, *arrays):
-        self.link.send(Message(header, arrays))
+    def send(self, message):
+        self.link.send(message)
         return self.sent[-1].arrays
 
     def contribute(self, *arrays, op=SUM):
-        return self.send({"kind": CONTRIBUTE, "ops": [op] * len(arrays)}, *arrays)
+        return self.send(Contribute(1, True, (op,) * len(arrays), arrays))
 
     def get(self, header, *arrays):
-        self.inbox.append(Message(header, arrays))
+        self.inbox.append(deliver_to_site(RawMessage(header, arrays)))
         return self.link.receive().arrays
 
     def instruct(self, step=0, batch=0, **changes):
         given = Instruction(
             group=(0, 1, 2), step=step, shard_ids=(3 * batch + self.index,)
         )
-        header = json.loads(json.dumps(encode_instruction(given).header)) | {
-            "history": "h"
-        }
-        self.get(header | changes)
+        self.get(Train(given, history="h").header | changes)
 
 
 @pytest.fixture
@@ -257,12 +262,8 @@ def test_metrics_leave_only_among_as_many_sites_as_a_policy_asks_for(
     sent = []
     for site, policy, count in zip(sites, policies, held_out, strict=True):
         value = 2**site.index if count and "epsilon" not in policy else 0
-        header = {
-            "kind": "sums",
-            "count": count,
-            "sums": {"loss": value} if value else {},
-        }
-        sent.append(site.send(header, np.full(2, value, np.uint32)))
+        sums, bins = {"loss": value} if value else {}, np.full(2, value, np.uint32)
+        sent.append(site.send(MetricSums(4, count, sums, [bins])))
         assert site.sent[-1].header["count"] == 5 * (site.index in givers)
     numbers, bins = add(sent)
     assert [*decode_numbers(numbers), *bins] == 3 * [sum(2**x for x in givers)]
@@ -281,7 +282,7 @@ def tell_other_results_before_a_restart(sites):
     for site in sites:
         site.instruct(4, saves=True)
         site.histories.append([4, "h"])
-        site.send({"kind": "saved", "step": 4})
+        site.send(Saved(4))
         site.restart()
     start(sites, 4)
 
@@ -294,7 +295,7 @@ def tell_other_batches(sites):
 def tell_other_counts(sites):
     for site in sites:
         link = DescribingLink(site.wire, site.masks)
-        site.inbox.append(Message({"kind": "gathered", "values": site.index == 0}))
+        site.inbox.append(Gathered([site.index == 0]))
         link.receive()
 
 
@@ -334,7 +335,7 @@ def test_sites_that_were_told_different_things_sum_to_noise_and_stop(sites, chea
         {"receives_state": True},
         {"catches_up": True},
         {"kind": "regroup"},
-        {"kind": "lap"},
+        {"kind": "lap", "from": [0, ""], "to": 4, "reports": True},
         {"kind": "state"},
         {"kind": "results"},
         {"shard_ids": ["x"]},
@@ -354,22 +355,20 @@ def test_nothing_plain_passes_the_link(sites):
         lambda: site.contribute(floats),
         lambda: site.contribute(np.ones(4, np.uint8), op=("all-gather", False, ())),
         lambda: site.contribute(np.ones(4, np.uint8), op=("all-reduce", True, ())),
-        lambda: site.send({"kind": SHARE_STATE}, floats),
-        lambda: site.send({"kind": "done", "loss": 1.0}, floats),
+        lambda: site.send(ShareState([floats])),
+        lambda: site.send(SiteDone(None, [floats], loss=1.0)),
     ):
         with pytest.raises(PolicyError):
             send()
     with pytest.raises(RunError, match="metric of this site is not finite"):
-        site.send({"kind": "sums", "count": 1, "sums": {"loss": np.nan}})
+        site.send(MetricSums(4, 1, {"loss": np.nan}))
     assert len(site.sent) == before
 
 
 def test_a_made_up_count_cannot_shift_the_weights(sites):
     link = DescribingLink(sites[0].wire, sites[0].masks)
-    link._asked = Message({"kind": "summary", "value": {"counts": [[100, 5, []]]}})
-    sites[0].inbox.append(
-        Message({"kind": "gathered", "values": [{"counts": [[1, 5, []]]}]})
-    )
+    link._asked = Summary({"counts": [[100, 5, []]]})
+    sites[0].inbox.append(Gathered([{"counts": [[1, 5, []]]}]))
     with pytest.raises(PolicyError, match="another number of examples"):
         link.receive()
 

@@ -6,14 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from diamond.runtime.actors.messages import READY, Message
-from diamond.runtime.actors.rounds.protocol import encode_instruction
+from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.federation.coordinator.mean_log import MeanLog
 from diamond.runtime.federation.expectations import RoundExpectations
 from diamond.runtime.federation.pieces import Pieces
-from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.protocol import PolicyError, SiteReady
 from diamond.runtime.federation.site.catch_up import CatchUpLink, IdleState
 from diamond.runtime.federation.site.guard import GuardedLink
+from tests.helpers.wire import deliver
 from tests.runtime.federation.test_guards import FIRST, SECOND, make_study, zeros
 
 
@@ -75,6 +76,7 @@ def test_laps_end_once_a_site_is_near_or_gains_no_more(steps_during_laps, others
 
 LAP = {"kind": "lap", "from": [0, ""], "to": 4, "history": "a", "reports": True}
 MEANS = {"kind": "means", "step": 4, "group": [0, 1]}
+READY = SiteReady([], "digest", [1.0, 0.0], [])
 RETURNING = replace(SECOND, catches_up=True)
 
 
@@ -83,14 +85,14 @@ def follow(lap=LAP, means=MEANS, given=RETURNING, first=None, num_arrays=None):
     study, heard = make_study(), []
     [pieces] = RoundExpectations(study).list_batches(3, (0, 1))
     arrays = zeros(pieces.shared)[:num_arrays]
-    queue = deque([Message(lap), Message(means, arrays), encode_instruction(given)])
+    queue = deque([RawMessage(lap), RawMessage(means, arrays), Train(given)])
     batch = study.session.data.batch_at(0, slice(0, 12))
     idle = IdleState(study, SimpleNamespace(list_histories=list), batch, print)
-    link = SimpleNamespace(send=heard.append, receive=queue.popleft)
+    link = SimpleNamespace(send=heard.append, receive=lambda: deliver(queue.popleft()))
     guard = GuardedLink(CatchUpLink(link, idle, study.num_steps), study, 1, [])
-    guard.send(Message({"kind": READY}))
+    guard.send(READY)
     if first:
-        queue.appendleft(encode_instruction(first))
+        queue.appendleft(Train(first))
         guard.receive()
     guard.receive()
     idle.take(given.step)
@@ -99,7 +101,7 @@ def follow(lap=LAP, means=MEANS, given=RETURNING, first=None, num_arrays=None):
 
 @pytest.mark.slow
 def test_a_site_sends_only_the_step_that_it_has_reached():
-    assert follow() == [Message({"kind": READY, "held": x}) for x in ([], [[4, "a"]])]
+    assert follow() == [replace(READY, held=x) for x in ([], [[4, "a"]])]
 
 
 @pytest.mark.slow
@@ -109,7 +111,8 @@ def test_a_site_sends_only_the_step_that_it_has_reached():
         ({"lap": LAP | {"to": "4"}}, "malformed"),
         ({"lap": LAP | {"from": [4, "a"]}}, "this site lacks"),
         ({"means": MEANS | {"step": 3}}, "another step"),
-        ({"means": MEANS | {"group": 7}}, "impossible group"),
+        ({"means": MEANS | {"group": 7}}, "malformed `group`"),
+        ({"means": MEANS | {"group": [7]}}, "impossible group"),
         ({"means": MEANS | {"group": [0]}}, "no means determine"),
         ({"num_arrays": 0}, "other shapes"),
         ({"first": FIRST}, "out of turn"),

@@ -10,16 +10,18 @@ import numpy as np
 import pytest
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.protocol import (
     Instruction,
+    Regroup,
+    Results,
+    Train,
     encode_contributions,
-    encode_instruction,
     evaluate_contributions,
 )
 from diamond.runtime.federation.coordinator import backlog, handover
-from diamond.runtime.federation.pieces import NUM_PIECES, PIECE, Pieces
-from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.pieces import NUM_PIECES, Pieces
+from diamond.runtime.federation.protocol import Piece, PolicyError
 from diamond.runtime.federation.relay import PiecewiseLink, Relay
 from diamond.runtime.federation.site import join
 from diamond.runtime.inference.trained_run import read_run
@@ -60,11 +62,11 @@ def start(relay, member, instruction, message):
     """Returns a site's link and the wire below it, after it has contributed."""
     wire = Wire()
     link = PiecewiseLink(wire)
-    wire.down.append(encode_instruction(instruction))
+    wire.down.append(Train(instruction))
     link.receive()
     link.send(message)
     size = len(instruction.group)
-    pieces = Pieces(message.header["ops"], list_layouts(message.arrays), size)
+    pieces = Pieces(message.ops, list_layouts(message.arrays), size)
     assert [list_layouts(piece.arrays) for piece in wire.up] == pieces.sent
     relay.expect(member, pieces, instruction, is_last=True)
     return link, wire
@@ -123,10 +125,10 @@ def upload(relay, group, rank, attempt=1, num_pieces=None):
     relay.expect(rank, pieces, given, is_last=True)
     replies = []
     for [(dtype, shape)] in pieces.sent[:num_pieces]:
-        piece = Message({"kind": PIECE}, [np.full(shape, rank + 1, dtype)])
+        piece = Piece([np.full(shape, rank + 1, dtype)])
         answers, contribution = relay.add(rank, piece)
         replies += answers
-    assert num_pieces or contribution.arrays[0].nbytes == 2**22
+    assert num_pieces or contribution.num_bytes == 2**22
     return replies
 
 
@@ -173,7 +175,7 @@ def test_pieces_wait_in_memory_while_the_disk_is_full(tmp_path, monkeypatch):
     monkeypatch.setattr(backlog, "encode_message", encode)
     waiting = backlog.Backlog(0, tmp_path)
     for value in range(3):
-        waiting.append(Message({"kind": PIECE}, [np.array(value)]))
+        waiting.append(Piece([np.array(value)]))
     assert [waiting.pop().arrays[0] for _ in range(3)] == [0, 1, 2]
     waiting.close()
 
@@ -201,12 +203,12 @@ def test_a_site_uses_only_a_whole_and_confirmed_answer(fault) -> None:
     relay, given = Relay(), Instruction(attempt=1, group=(0,))
     link, wire = start(relay, 0, given, contribute(1, 0, (9000,)))
     down = [reply for piece in wire.up for _, reply in relay.add(0, piece)[0]]
-    results, regroup = relay.confirm(0), encode_instruction(given, (), "regroup")
+    results, regroup = relay.confirm(0), Regroup(given)
     wire.down += {
-        "shape": [Message({"kind": PIECE}, [np.ones(3)]), *down[1:], results],
+        "shape": [Piece([np.ones(3)]), *down[1:], results],
         "missing": [*down[:-1], results],
         "extra": [*down, down[-1], results],
-        "arrays": [*down, Message(results.header, [np.ones(3)])],
+        "arrays": [*down, Results([np.ones(3)])],
         "regroup": [*down[:2], regroup],
     }[fault]
     if fault == "regroup":
@@ -221,7 +223,7 @@ def test_a_served_model_does_not_show_where_an_upload_broke_off(tmp_path, monkey
     send, own = join.MeteredLink.send, threading.local()
 
     def send_or_die(link, message):
-        if message.kind == PIECE and hasattr(own, "pieces_left"):
+        if isinstance(message, Piece) and hasattr(own, "pieces_left"):
             if not own.pieces_left:
                 raise studies.KilledError
             own.pieces_left -= 1

@@ -11,9 +11,11 @@ import pytest
 from diamond.compiler.step.task import KEYS
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
-from diamond.runtime.actors.messages import READY, Message
+from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.rounds.protocol import Instruction, Train
 from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.failures import InvalidSchemeError, RunInterruptedError, SetupError
+from diamond.runtime.federation.protocol import SiteDone
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.rehearsal import rehearse_site
@@ -157,10 +159,10 @@ def test_a_site_is_told_its_budget_and_of_a_large_delta(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("then", "expected"),
-    [("done", ["leave", "done"]), ("signal", []), (READY, []), ("waiting", [])],
+    [("done", ["leave", "done"]), ("signal", []), ("ready", []), ("waiting", [])],
 )
 def test_a_signal_lets_a_site_finish_its_round(then, expected):
-    sent, notes, train = [], [], Message({"kind": "train"})
+    sent, notes, train = [], [], Train(Instruction())
     inner = SimpleNamespace(send=lambda x: sent.append(x.kind), receive=lambda: train)
     link, scheme = LeavingLink(inner, notes.append), load_text(write_study())[0]
 
@@ -170,7 +172,7 @@ def test_a_signal_lets_a_site_finish_its_round(then, expected):
         signal.raise_signal(signal.SIGTERM)
         if then == "signal":
             signal.raise_signal(signal.SIGTERM)
-        link.send(Message({"kind": then}))
+        link.send(Ready() if then == "ready" else SiteDone(loss=0.0))
         raise ConnectionError
 
     stopping = raise_on_stop_signals("stopped")

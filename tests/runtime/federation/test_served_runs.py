@@ -5,13 +5,13 @@ import json
 import subprocess
 import sys
 import threading
-from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
@@ -270,11 +270,11 @@ def test_meshes_and_adapters_rejoin_too(consortium, settings):
 
 def poison(message):
     arrays = [x * np.nan if x.dtype.kind == "f" else x for x in message.arrays]
-    return replace(message, arrays=arrays)
+    return RawMessage(message.header, arrays)
 
 
 def inflate(message):
-    return replace(message, arrays=[np.tile(x, 2) for x in message.arrays])
+    return RawMessage(message.header, [np.tile(x, 2) for x in message.arrays])
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ import diamond
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.runtime.actors import launch
-from diamond.runtime.actors.messages import Message
 from diamond.runtime.assembly import run
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.session import open_session
@@ -93,7 +92,7 @@ class Echo(list):
 
     def receive(self):
         values = json.loads(json.dumps([self[-1].header["value"]] * 2))
-        return Message({"kind": protocol.GATHERED, "values": values})
+        return protocol.Gathered(values)
 
 
 def at_site(scheme, root, watcher):

@@ -9,7 +9,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.transports.processes import ProcessTransport
 from tests.helpers.echo_member import echo
 from tests.helpers.launching import is_there
@@ -48,7 +48,8 @@ def test_messages_keep_their_member_and_their_order(make_transport):
             for member in (3, 7):
                 arrays = [LARGE] if index == member else []
                 transport.send(
-                    member, Message({"kind": "echo", "index": [member, index]}, arrays)
+                    member,
+                    RawMessage({"kind": "echo", "index": [member, index]}, arrays),
                 )
         heard = [hear(transport) for _ in range(60)]
         before = transport.now()
@@ -67,7 +68,7 @@ def test_arrays_keep_their_bits(make_transport):
     arrays += [matrix.T, matrix[:, ::2], matrix[:0], np.array(np.nan), LARGE]
     with make_transport() as transport:
         start(transport, 0)
-        transport.send(0, Message({"kind": "echo"}, arrays))
+        transport.send(0, RawMessage({"kind": "echo"}, arrays))
         _, message = hear(transport)
     for array, sent in zip(message.arrays, arrays, strict=True):
         assert (array.dtype, array.shape) == (sent.dtype, sent.shape)
@@ -78,8 +79,8 @@ def test_arrays_keep_their_bits(make_transport):
 def test_last_words_come_before_the_loss(make_transport):
     with make_transport() as transport:
         start(transport, 0)
-        transport.send(0, Message({"kind": "end"}, [LARGE]))
-        transport.send(0, Message({"kind": "never read"}))
+        transport.send(0, RawMessage({"kind": "end"}, [LARGE]))
+        transport.send(0, RawMessage({"kind": "never read"}))
         lost, heard = wait_for_loss(transport)
     assert lost in ({0: "exited"}, {0: "ended with exit code 0"})
     assert [message.header for _, message in heard] == [{"kind": "end"}] * 2
@@ -95,10 +96,10 @@ def test_a_loss_is_told_once_and_nothing_is_left_of_the_member(make_transport):
             transport.kill(1)
         else:
             os.kill(victim["pid"], signal.SIGKILL)
-        transport.send(1, Message({"kind": "echo"}, [LARGE]))
+        transport.send(1, RawMessage({"kind": "echo"}, [LARGE]))
         lost, _ = wait_for_loss(transport)
         assert lost in ({1: "was killed"}, {1: "was killed by SIGKILL"})
-        transport.send(1, Message({"kind": "echo"}, [LARGE]))
+        transport.send(1, RawMessage({"kind": "echo"}, [LARGE]))
         wait_until(lambda: set(threading.enumerate()) <= threads)
         assert ask(transport, 0, kind="here") == {"kind": "here"}
         assert transport.receive(0.1) is None
@@ -120,8 +121,8 @@ def test_a_frozen_member_is_lost_and_a_busy_one_is_not(make_transport):
     with make_transport(heartbeat=6) as transport:
         frozen, _ = start(transport, 0, 1)
         os.kill(frozen["pid"], signal.SIGSTOP)
-        transport.send(0, Message({"kind": "echo"}, [LARGE]))  # which must not block
-        transport.send(1, Message({"kind": "work", "seconds": 9}))
+        transport.send(0, RawMessage({"kind": "echo"}, [LARGE]))  # which must not block
+        transport.send(1, RawMessage({"kind": "work", "seconds": 9}))
         lost, heard = wait_for_loss(transport)
         assert lost == {0: "did not respond for 6 s"}
         assert not is_there(frozen["pid"])

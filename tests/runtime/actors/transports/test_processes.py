@@ -6,7 +6,7 @@ import socket
 import numpy as np
 import pytest
 
-from diamond.runtime.actors.messages import Message, receive_message
+from diamond.runtime.actors.messages import RawMessage, receive_message
 from diamond.runtime.actors.transports import processes
 from diamond.runtime.actors.transports.processes import ProcessTransport, SocketLink
 from diamond.runtime.devices import LOCAL_DEVICES_ENV
@@ -17,7 +17,7 @@ def test_a_large_state_is_sent_without_waiting_for_its_reader():
     ours, theirs = socket.socketpair()
     ours.settimeout(TIMEOUT)
     with contextlib.closing(SocketLink(ours)) as link, theirs:
-        link.send(Message({"kind": "echo"}, [np.ones(2**22)]))
+        link.send(RawMessage({"kind": "echo"}, [np.ones(2**22)]))
         assert receive_message(theirs).arrays[0].sum() == 2**22
 
 
@@ -43,7 +43,7 @@ def test_a_member_that_never_connects_is_lost(monkeypatch):
 def test_a_successor_has_the_devices_that_became_free():
     with ProcessTransport(ECHO, 2, TIMEOUT) as transport:
         start(transport, 0, 1)
-        transport.send(0, Message({"kind": "end"}))
+        transport.send(0, RawMessage({"kind": "end"}))
         wait_for_loss(transport)
         start(transport, 2)
         said = [

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import RawMessage
 from tests.helpers.threads import MortalThreads, ThreadTransport
 
 
@@ -18,7 +18,7 @@ def converse(until=3.0, **options):
         while True:
             time.sleep(random.uniform(0, 1e-3))  # real time, which must not matter
             turns.append(member)
-            link.send(Message({}))
+            link.send(RawMessage({}))
             link.receive()
 
     with MortalThreads(ask, **options) as transport:

@@ -12,7 +12,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
 from diamond.runtime.federation.network import hub, limits, stream
 from diamond.runtime.federation.network.errors import RefusedError
@@ -25,13 +25,13 @@ LARGE = np.arange(2**21, dtype=np.float32)  # twice what gRPC takes in one messa
 
 
 def test_messages_keep_their_order_and_their_bits(tmp_path):
-    empty = Message({"kind": "a"}, [np.zeros(10000, np.uint8)])
+    empty = RawMessage({"kind": "a"}, [np.zeros(10000, np.uint8)])
     fills_a_frame = stream.CHUNK_BYTES - len(encode_message(empty)[0])
     payloads = [[], [LARGE, np.zeros((0, 3))], [np.ones(fills_a_frame, np.uint8)]]
     payloads += [[np.array(1.5, ml_dtypes.bfloat16), np.eye(2, dtype=bool)]]
     with serving(tmp_path) as run, run.connected(run.enroll(2)) as (link, number):
         for arrays in payloads:
-            link.send(Message({"kind": "a"}, arrays))
+            link.send(RawMessage({"kind": "a"}, arrays))
         for _ in payloads:
             event = run.hear()
             assert event[:2] == (number, 2)
@@ -45,7 +45,7 @@ def test_messages_keep_their_order_and_their_bits(tmp_path):
 def test_a_site_that_leaves_first_delivers_what_is_queued(tmp_path):
     with serving(tmp_path) as run:
         with run.connected(run.enroll(0)) as (link, number):
-            link.send(Message({"kind": "last"}, [LARGE]))
+            link.send(RawMessage({"kind": "last"}, [LARGE]))
         assert run.hear().content.arrays[0][-1] == LARGE[-1]
         assert run.hear() == (number, 0, "closed its connection")
         link.send(HELLO)
@@ -57,7 +57,7 @@ def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
     with serving(tmp_path) as run:
         link = Connection(run.enroll(0), timeout=TIMEOUT, check=allow)
         link.send(HELLO)
-        run.hub.send(run.hear().connection, Message({"kind": "last"}, [LARGE]))
+        run.hub.send(run.hear().connection, RawMessage({"kind": "last"}, [LARGE]))
     with link:
         assert link._stream.ending is not None
         assert link.receive().arrays[0][-1] == LARGE[-1]
@@ -175,7 +175,7 @@ def test_unread_messages_hold_the_sender_back(tmp_path, monkeypatch, limit, valu
     ):
         seen.clear()
         for index in range(30):
-            link.send(Message({"kind": "a", "index": index}, [np.zeros(125)]))
+            link.send(RawMessage({"kind": "a", "index": index}, [np.zeros(125)]))
         for index in range(30):
             wait_until(lambda index=index: len(seen) >= min(index + 3, 30))
             assert len(seen) <= index + 3
@@ -228,7 +228,7 @@ def test_an_idle_site_beats_as_often_as_the_hub_needs(tmp_path, monkeypatch):
 
 
 def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path):
-    message = Message({"kind": "a"}, [np.zeros(150_000, np.uint8)])
+    message = RawMessage({"kind": "a"}, [np.zeros(150_000, np.uint8)])
     with (
         serving(tmp_path, timeout=1e6) as run,
         run.connected(run.enroll(0), 1e6) as (link, _),
@@ -300,7 +300,7 @@ def test_strangers_cannot_take_all_sockets(tmp_path, monkeypatch):
             ]
             assert select.select(idle, [], [], hub.HANDSHAKE_SECONDS / 2)[0]
             link.send(HELLO)
-            assert run.hear().content == Message(HELLO.header, [])
+            assert run.hear().content == RawMessage(HELLO.header, [])
 
 
 def test_a_restarted_hub_knows_its_sites(tmp_path):

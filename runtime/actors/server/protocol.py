@@ -1,0 +1,47 @@
+"""The messages between a parameter server and its members.
+
+    member sends    server replies
+    Ready           Compute with a batch shard id and the model, as soon as the
+                    scheduler allows it, or Evaluate with the model to evaluate
+    Pull            Compute with the next chunk of the model, if it has several chunks
+    Gradient        as for Ready, after handling the gradient
+    NonFinite       as for Ready, after rolling back to the latest checkpoint
+    Measured        nothing
+
+`actors/protocol.py` declares the messages that members in rounds send too.
+"""
+
+from collections.abc import Sequence
+
+from diamond.runtime.actors.messages import Array, Message, index_kinds
+
+
+class Compute(Message, kind="train"):
+    """The server asks for the gradient of a batch shard, with a chunk of its model."""
+
+    shard_id: int
+    step: int
+    arrays: Sequence[Array] = ()
+
+
+class Evaluate(Message, kind="evaluate"):
+    """The server asks to evaluate any attached model, and says if the run ends."""
+
+    step: int
+    ends: bool
+    arrays: Sequence[Array] = ()
+
+
+class Pull(Message, kind="pull"):
+    """The member asks for the next chunk of the model."""
+
+
+class Gradient(Message, kind="push"):
+    """The member pushes the compressed gradient of its batch shard, with the loss."""
+
+    loss: float
+    arrays: Sequence[Array] = ()
+
+
+FROM_MEMBER = index_kinds(Pull, Gradient)
+TO_MEMBER = index_kinds(Compute, Evaluate)

@@ -1,0 +1,102 @@
+"""Every kind of message keeps its bytes, and a field of another type is refused."""
+
+import json
+
+import pytest
+
+from diamond.runtime.actors.messages import (
+    FieldError,
+    RawMessage,
+    encode_message,
+    to_typed,
+)
+from diamond.runtime.actors.protocol import REPORTS
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.server import protocol as server
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.results import is_sound
+from tests.helpers import wire
+
+UNMASKED = [x for x in wire.FROM_SITE if json.loads(x)["kind"] not in ("done", "sums")]
+DIRECTIONS = {
+    "from a site": (wire.FROM_SITE, protocol.FROM_SITE),
+    "from a masked site": (
+        [*UNMASKED, *wire.FROM_MASKED_SITE],
+        protocol.FROM_MASKED_SITE,
+    ),
+    "to a site": (wire.TO_SITE, protocol.TO_SITE),
+    "from a member": (
+        wire.FROM_MEMBER,
+        REPORTS | rounds.FROM_MEMBER | server.FROM_MEMBER,
+    ),
+    "to a member in rounds": (wire.TO_ROUND_MEMBER, rounds.TO_MEMBER),
+    "to a server's member": (wire.TO_SERVER_MEMBER, server.TO_MEMBER),
+}
+TO_SITE = {x["kind"]: x for x in map(json.loads, wire.TO_SITE)}
+
+
+@pytest.mark.parametrize(("headers", "kinds"), DIRECTIONS.values(), ids=DIRECTIONS)
+def test_each_kind_is_encoded_as_it_is_pinned(headers, kinds):
+    messages = [to_typed(RawMessage(json.loads(text)), kinds) for text in headers]
+    assert {*map(type, messages)} == {*kinds.values()}
+    for text, message in zip(headers, messages, strict=True):
+        assert bytes(encode_message(message)[0][4:]).decode() == f"[{text}, []]"
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "value"),
+    [
+        ("train", "clock", True),
+        ("train", "clock", -1),
+        ("train", "clock", 4.0),
+        ("train", "group", [0, "1"]),
+        ("train", "group", "01"),
+        ("train", "best_step", False),
+        ("regroup", "saves", None),
+        ("scheme", "text", None),
+        ("scheme", "plugins", []),
+        ("gathered", "values", {}),
+        ("lap", "to", "4"),
+        ("finish", "loss", "0.5"),
+        ("finish", "metrics", {"loss": [0.5]}),
+        ("finish", "evaluations", [[2, {"loss": "x"}]]),
+    ],
+)
+def test_a_site_refuses_a_field_that_has_another_type_or_is_missing(kind, name, value):
+    without = {key: x for key, x in TO_SITE[kind].items() if key != name}
+    for header in (without, without | {name: value}):
+        with pytest.raises(protocol.PolicyError, match=f"with a malformed `{name}`"):
+            wire.deliver(RawMessage(header))
+
+
+def test_the_coordinator_names_the_wrong_field_of_a_site():
+    header = {"kind": "non_finite", "step": 7, "is_state": "a row's text"}
+    with pytest.raises(
+        FieldError, match=r"^sent `non_finite` with a wrong `is_state`$"
+    ):
+        to_typed(RawMessage(header), protocol.FROM_SITE)
+
+
+def test_a_coordinator_may_lack_the_optional_keys_or_have_more():
+    offer = {"kind": "scheme", "text": "", "run": "5f", "plugins": {}, "unknown": 1}
+    typed = wire.deliver(RawMessage(offer))
+    assert (typed.format, typed.restarts, typed.model) == (2, 0, None)
+    answer = wire.deliver(RawMessage({"kind": "gathered", "values": []}))
+    assert (answer.has_changed, answer.warnings) == (False, ())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"steps": 2**31},
+        {"best_step": 3},
+        {"metrics": {"\x1b": 0.5}},
+        {"evaluations": [[2]]},
+        {"evaluations": [[{}, 2]]},
+        {"evaluations": [[2, {"\x1b": 0.5}]]},
+    ],
+    ids=ascii,
+)
+def test_a_result_that_cannot_be_stored_or_printed_is_unsound(change):
+    assert is_sound(wire.deliver(RawMessage(TO_SITE["finish"])))
+    assert not is_sound(wire.deliver(RawMessage(TO_SITE["finish"] | change)))
