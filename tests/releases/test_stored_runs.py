@@ -16,7 +16,12 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.legality import Finding, rules
-from diamond.runtime.checkpoints.manifest import NAME, read_manifest, write_manifest
+from diamond.runtime.checkpoints.manifest import (
+    FORMAT_VERSION,
+    NAME,
+    read_manifest,
+    write_manifest,
+)
 from diamond.runtime.failures import SetupError
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -151,8 +156,9 @@ def test_a_run_on_deep_images_predicts_and_resumes(copy_release, capsys):
 
 def test_a_later_format_is_not_taken_for_damage(copy_release):
     copy_release("0.2.0")
-    write_manifest(dataclasses.replace(read_manifest(STEP), format=4), STEP)
-    with pytest.raises(SetupError, match=r"has format 4.*upgrade"):
+    later = FORMAT_VERSION + 1
+    write_manifest(dataclasses.replace(read_manifest(STEP), format=later), STEP)
+    with pytest.raises(SetupError, match=rf"has format {later}.*upgrade"):
         diamond.export("run", "w.safetensors")
 
 
