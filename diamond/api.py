@@ -37,7 +37,7 @@ from diamond.runtime.assembly.homes import (
     read_configs_from,
     to_run_path,
 )
-from diamond.runtime.assembly.methods import name_user_sums
+from diamond.runtime.assembly.methods import is_sums, name_user_sums
 from diamond.runtime.assembly.models import Examples, add_imported, build_task
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
@@ -426,8 +426,7 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
 def _name_model(scheme: Scheme, model: Any) -> tuple[Scheme, Any]:
     if not isinstance(scheme, Scheme):
         raise TypeError("expected a `Scheme`: read a file with `diamond.load(path)`")
-    is_sums = isinstance(model, Sums)
-    return (name_user_sums(scheme, model), None) if is_sums else (scheme, model)
+    return (name_user_sums(scheme, model), None) if is_sums(model) else (scheme, model)
 
 
 def _issue_warnings(diagnostics: Sequence[Diagnostic]) -> None:

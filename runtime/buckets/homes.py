@@ -61,6 +61,11 @@ from diamond.runtime.system.background import map_in_background
 from diamond.runtime.system.notes import NoteFn
 
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}  # A supervisor may write them first.
+# These are the files at the top of a run. Any others there are the user's.
+_OWN_FILE = re.compile(
+    r"(crash|inputs|masks|presence|privacy|run|sent|site)\.json"
+    r"|(audit|events|journal|metrics)\.jsonl"
+)
 
 
 class BucketCopy(Disk):
@@ -255,7 +260,7 @@ def _list_index(bucket: Bucket, run: str = "") -> dict[str, Entry]:
     index = {
         name: entry
         for name, entry in entries.items()
-        if to_log_name(name).endswith((".json", ".jsonl"))
+        if _OWN_FILE.fullmatch(to_log_name(name).removeprefix(run))
     }
     wanted = ["sites/sites.json"] if "sites" in folders and not run else []
     for folder in folders:

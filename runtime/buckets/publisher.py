@@ -75,8 +75,10 @@ class Publisher:
         self._folder, self._uploader = folder, uploader
         self._bucket, self._lease = uploader.bucket, uploader.lease
         self._peers, self._note = peers, note
-        self._record_sent(list_checkpoints(folder))
         self._sent_files = list_files(folder, peers.rank)
+        self._mirrored = {x: stamp for x, (*stamp, _) in self._sent_files.items()}
+        self._attempted: list[tuple[str, str]] = []
+        self._record_sent(list_checkpoints(folder))
         self._logs_due = time.monotonic() + ROUND_SECONDS
         self._num_begun = self._last_complete = self._shard_bytes = 0
         self._is_closing = self._has_leftovers = self._is_away = False
@@ -130,8 +132,7 @@ class Publisher:
             except LeaseLostError as error:
                 if self._uploader.is_cancelled:  # The copy may have been set aside.
                     return
-                self._folder.mkdir(parents=True, exist_ok=True)
-                files.write_atomic(self._folder, LOST_FILE, str(error).encode())
+                self._mark_lost(str(error))
                 self._note(as_warning(error))
                 raise
             except StoreError as error:
@@ -151,6 +152,13 @@ class Publisher:
                     return
             self._wake.wait(ROUND_SECONDS)
             self._wake.clear()
+
+    def _mark_lost(self, reason: str) -> None:
+        """Leaves `LOST_FILE` in the copy, which someone may be deleting right now."""
+        while True:
+            with contextlib.suppress(FileNotFoundError):
+                self._folder.mkdir(parents=True, exist_ok=True)
+                return files.write_atomic(self._folder, LOST_FILE, reason.encode())
 
     def _publish(self, is_closing: bool) -> bool:
         """Does one round, and returns whether the bucket has all of rank 0's steps."""
@@ -176,6 +184,8 @@ class Publisher:
             for name in new:
                 with self._together():
                     self._uploader.send_shards(pins, name)
+                    self._attempted.append((name, wanted[name]))
+                    self._record_sent(self._sent_checkpoints)
                 with self._together():
                     if self._peers.rank == 0:
                         self._uploader.commit(pins, name)
@@ -188,7 +198,7 @@ class Publisher:
                 self._check_copy()
                 if self._peers.rank == 0:
                     self._uploader.delete_checkpoints(sent | wanted, set(wanted))
-            self._has_leftovers = False
+            self._has_leftovers, self._attempted = False, []
             with self._together():
                 self._record_sent(wanted)
         if is_closing:  # This comes last, so that no checkpoint waits for it.
@@ -202,6 +212,7 @@ class Publisher:
         self._sent_checkpoints, peers = checkpoints, self._peers
         writer = name_store(self._bucket), self._lease.writer
         record = Record(*writer, peers.rank, peers.num_processes, checkpoints)
+        record = record._replace(attempted=self._attempted, mirrored=self._mirrored)
         write_record(self._folder, record)
 
     @contextlib.contextmanager

@@ -19,7 +19,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,6 +46,8 @@ PINS_FOLDER = ".pins"
 # touches its folder of copies regularly, and another host takes an untouched folder for
 # abandoned.
 TOUCH_SECONDS, ABANDONED_SECONDS = 60.0, 3600.0
+_OTHER_STORE = "it was saved for another endpoint"
+_DELETED = "the bucket has changed since: the run was deleted there"
 
 
 class Record(NamedTuple):
@@ -57,6 +59,10 @@ class Record(NamedTuple):
         rank: The rank of the process that holds the copy.
         num_processes: The number of copies that together have all shards.
         sent: The digests of the manifests in the bucket, by checkpoint.
+        attempted: The names and digests of manifests whose upload has begun since. The
+            bucket may have one although the answer was lost.
+        mirrored: The size and time of each other file as it came from the bucket.
+        is_outdated: Whether the user has deleted the run from the bucket since.
     """
 
     store: str = ""
@@ -64,6 +70,9 @@ class Record(NamedTuple):
     rank: int = 0
     num_processes: int = 0
     sent: dict[str, str] = {}  # noqa: RUF012
+    attempted: Sequence[Sequence[str]] = ()
+    mirrored: dict[str, list[int]] = {}  # noqa: RUF012
+    is_outdated: bool = False
 
 
 def write_record(folder: Path, record: Record | None) -> None:
@@ -168,35 +177,56 @@ def send_unsent(
         Whether the bucket has changed.
     """
     copies, url = _gather_copies(folder, uploader.bucket, peers), uploader.bucket.url
+    store = name_store(uploader.bucket)
     in_bucket, has_sent = peers.all_gather(list_checkpoints(folder))[0], False
     # Of several starts from the same checkpoint, the one that came furthest is used.
     copies.sort(key=lambda x: max(x.saved, default=""), reverse=True)
     for writer in dict.fromkeys(copy.record.writer for copy in copies):
         group = [copy for copy in copies if copy.record.writer == writer]
-        known = {x for y in group for x in (*y.saved.items(), *y.record.sent.items())}
-        was_emptied = is_new or (group[0].record.sent and not in_bucket)
-        has_moved_on = has_sent or was_emptied or not in_bucket.items() <= known
-        is_whole = len(group) == group[0].record.num_processes
-        is_used = is_whole and not has_moved_on
+        reason = _find_obstacle(group, in_bucket, store, is_new, has_sent)
+        is_used = reason is None
         if is_used:
             has_sent = _send_copies(group, in_bucket, uploader, peers)
             if has_sent and peers.rank == 0:
                 note(f"sent the checkpoints that an earlier start had saved to {url}")
         for copy in (x for x in group if x.keeper == peers.rank):
-            if is_used or copy.saved.items() <= in_bucket.items():
+            is_there = copy.saved.items() <= in_bucket.items()
+            if is_used or (is_there and reason != _OTHER_STORE):
                 shutil.rmtree(copy.path, ignore_errors=True)
                 with contextlib.suppress(OSError):
                     os.removedirs(copy.path.parent)
                 continue
-            reason = "the bucket has changed since"
-            if not has_moved_on:
-                reason = "the other processes' shares of it are not on these hosts"
+            if reason == _DELETED:  # The next start will find the prefix in use again.
+                write_record(copy.path, copy.record._replace(is_outdated=True))
             warning = as_warning(
                 f"{copy.path} has {max(copy.saved)}, which never reached "
                 f"{url}. It is not used because {reason}; delete it unless you need it"
             )
             note(warning)
     return has_sent
+
+
+def _find_obstacle(
+    group: list[_Copy],
+    in_bucket: dict[str, str],
+    store: str,
+    is_new: bool,
+    has_sent: bool,
+) -> str | None:
+    """Returns why the copies of one start must not be sent, or None if they may."""
+    record = group[0].record
+    if record.store not in (store, ""):
+        return _OTHER_STORE
+    if is_new or record.is_outdated or (record.sent and not in_bucket):
+        return _DELETED
+    known: set[tuple[str, ...]] = set()
+    for _, own, saved, _ in group:
+        known.update(saved.items(), own.sent.items(), map(tuple, own.attempted))
+    if has_sent or not in_bucket.items() <= known:
+        return "the bucket has changed since"
+    if len(group) != record.num_processes:
+        return "the other processes' shares of it are not on these hosts"
+    return None
 
 
 def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
@@ -216,7 +246,7 @@ def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
         return [
             (str(path), record, saved)
             for path in paths
-            if (record := _read_record(path)) and record.store in (store, "")
+            if (record := _read_record(path))
             if (saved := list_checkpoints(path))
         ]
 
@@ -242,7 +272,11 @@ def _send_copies(
     own = [copy for copy in group if copy.keeper == peers.rank]
     with fail_together(peers):
         for copy in own:
-            uploader.send_files(copy.path, [*list_files(copy.path, copy.record.rank)])
+            # The bucket's version of a file that was only downloaded may be newer.
+            stamps = list_files(copy.path, copy.record.rank).items()
+            old = copy.record.mirrored
+            names = [x for x, (*stamp, _) in stamps if stamp != old.get(x)]
+            uploader.send_files(copy.path, names)
     for name in new:
         with fail_together(peers):
             for copy in own:

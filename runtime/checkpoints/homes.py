@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.peers import EveryRank, Peers
 from diamond.runtime.storage.bucket_paths import is_copy
-from diamond.runtime.storage.log_pieces import join_pieces
 from diamond.runtime.system.notes import NoteFn
 
 NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
@@ -39,11 +38,6 @@ class Disk:
 
     def refresh(self) -> None:
         """Brings the logs and the list of checkpoints up to date."""
-        # The logs of a run that was copied from a bucket may still be in pieces.
-        with wrap_os_errors(
-            f"the pieces of the logs in {self._folder} cannot be joined"
-        ):
-            join_pieces(self._folder)
 
     def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
         """Gets those of a checkpoint's files that exist, for the caller to verify."""

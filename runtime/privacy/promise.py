@@ -66,8 +66,8 @@ def make_promise(
     used = _list_outside(earlier or {})
     outside = [
         *(line for line, applies in lasting.items() if applies or line in used),
-        "the numbers of rows, the shape of an example, and the names of columns, "
-        "classes and categories",
+        "the numbers of rows, the shape of an example, the highest class or token in "
+        "an array, and the names of columns, classes and categories",
         *_list_table_exceptions(scheme),
         "each row's place, and so any value by which rows are sorted, held out or "
         "dealt to sites, such as an image's class",

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from diamond.runtime.storage import files
+from diamond.runtime.storage.log_pieces import join_pieces, open_log
 from diamond.runtime.storage.run_layout import EVENTS_FILE
 from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 
@@ -35,6 +36,7 @@ class EventLog:
 
     def __init__(self, run_dir: Path, file_name: str = EVENTS_FILE) -> None:
         is_torn = False
+        join_pieces(run_dir)  # A line after the first piece would cut off the others.
         with contextlib.suppress(FileNotFoundError):
             is_torn = _prepare_to_append(run_dir, file_name)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
@@ -85,7 +87,7 @@ def iter_events(
     """
     # A long run logs millions of lines, and searching one is faster than parsing it.
     patterns = [f'"event": "{name}"'.encode() for name in names]
-    with os.fdopen(files.open_regular(run_dir, file_name), "rb") as lines:
+    with open_log(run_dir, file_name) as lines:
         for line in lines:
             if patterns and not any(pattern in line for pattern in patterns):
                 continue

@@ -9,10 +9,13 @@ long as such a piece exists. A log that is a single object is thus a chain of on
 that was copied from a bucket with another tool has these pieces on a disk, too.
 """
 
+import contextlib
 import os
 import re
+import tempfile
 import zlib
 from pathlib import Path
+from typing import BinaryIO
 
 from diamond.runtime.storage import files
 
@@ -34,22 +37,47 @@ def name_piece(log: str, start: int, crc: int) -> str:
     return f"{log}.{start:012}-{crc:08x}" if start else log
 
 
+def open_log(folder: Path, log: str) -> BinaryIO:
+    """Opens a whole log for reading, and changes nothing in its folder.
+
+    The folder may be read-only, or a mounted bucket in which a run adds pieces.
+    """
+    if not (pieces := _list_pieces(folder, f"{log}.*")):
+        return os.fdopen(files.open_regular(folder, log), "rb")
+    with contextlib.ExitStack() as stack:
+        whole = stack.enter_context(tempfile.TemporaryFile())
+        _copy_chain(folder, log, pieces, whole)
+        whole.seek(0)
+        stack.pop_all()
+    return whole
+
+
 def join_pieces(folder: Path) -> None:
-    """Replaces the downloaded pieces of a run's logs with whole logs."""
-    paths = [*folder.glob("*.jsonl.*"), *folder.glob("student-*/*.jsonl.*")]
-    names = {x.relative_to(folder).as_posix() for x in paths if _ENDING.search(x.name)}
-    for log in set(map(to_log_name, names)):
+    """Replaces the pieces of a run's logs with whole logs. Only its writer may."""
+    pieces = _list_pieces(folder, "*.jsonl.*")
+    pieces |= _list_pieces(folder, "student-*/*.jsonl.*")
+    for log in set(map(to_log_name, pieces)):
         if not (folder / log).exists():
             continue
         with files.open_atomic(folder / log) as whole:
-            name, crc, unread = log, 0, {log, *names}
-            while name in unread:
-                unread.remove(name)
-                with os.fdopen(files.open_regular(folder, name), "rb") as piece:
-                    while data := piece.read(2**20):
-                        whole.write(data)
-                        crc = zlib.crc32(data, crc)
-                name = name_piece(log, whole.tell(), crc)
-        for name in names:
+            _copy_chain(folder, log, pieces, whole)
+        for name in pieces:
             if to_log_name(name) == log:
                 (folder / name).unlink()
+
+
+def _list_pieces(folder: Path, pattern: str) -> set[str]:
+    names = (path.relative_to(folder).as_posix() for path in folder.glob(pattern))
+    return set(filter(_ENDING.search, names))
+
+
+def _copy_chain(folder: Path, log: str, pieces: set[str], whole: BinaryIO) -> None:
+    """Writes the first piece of a log to `whole`, and each that follows from it."""
+    name, crc, unread = log, 0, {log, *pieces}
+    while name in unread:
+        unread.remove(name)
+        with os.fdopen(files.open_regular(folder, name), "rb") as piece:
+            while data := piece.read(2**20):
+                whole.write(data)
+                crc = zlib.crc32(data, crc)
+        name = name_piece(log, whole.tell(), crc)

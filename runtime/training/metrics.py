@@ -26,6 +26,7 @@ from typing import Any, BinaryIO, TypeAlias, TypeGuard
 
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage import files
+from diamond.runtime.storage.log_pieces import open_log
 from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 from diamond.runtime.system.notes import as_warning
 
@@ -243,12 +244,12 @@ def _parse_lines(
 ) -> Iterator[tuple[bytes, Record]]:
     """Yields each valid line of a metrics file with its parsed record."""
     try:
-        descriptor = files.open_regular(path.parent, path.name)
+        file = open_log(path.parent, path.name)
     except FileNotFoundError:
         return
     # A long run logs millions of lines, and searching one is faster than parsing it.
     has_key = re.compile("|".join(f'"{key}"' for key in keys).encode()).search
-    with os.fdopen(descriptor, "rb") as file:
+    with file:
         for line in filter(has_key, _read_lines(file, backwards)):
             try:
                 record = parse_json(line)

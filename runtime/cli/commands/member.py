@@ -29,7 +29,7 @@ from diamond.runtime.system.plugin_errors import as_plugin_failure
 
 @click.command(hidden=True)
 @options.scheme_file
-@options.out
+@options.out_anywhere
 @click.option(
     "--scheme", "scheme_text", required=True, help="Source text of the scheme."
 )

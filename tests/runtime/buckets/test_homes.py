@@ -1,4 +1,5 @@
 import contextlib
+import importlib
 import json
 import queue
 import re
@@ -15,6 +16,7 @@ from diamond.runtime.buckets import clients, lease, publisher
 from diamond.runtime.buckets.bucket import QUICK_SECONDS, Bucket
 from diamond.runtime.buckets.lease import Lease, LeaseLostError, hold_lease
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.checkpoints import homes as core_homes
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files
@@ -354,3 +356,14 @@ def test_large_checksums_cost_no_more_than_the_checkpoints(memory):
     names = [name for name, _ in memory.writes]
     assert names.count("run/blocks/0.npz") == names.count("run/inputs.json") == 1
     assert memory.read_all()["run/blocks/0.npz"][0] == 5
+
+
+@pytest.mark.parametrize("name", ["member", "run"])
+def test_a_child_process_finds_the_home_of_its_parents_copy(memory, monkeypatch, name):
+    copy = to_run_path(URL)
+    monkeypatch.setattr(core_homes, "_home_of_copies", None)  # as in a new process
+    with pytest.raises(SetupError, match="only a copy of a bucket"):
+        core_homes.find_home(copy)
+    module = importlib.import_module(f"diamond.runtime.cli.commands.{name}")
+    [out] = (x for x in getattr(module, name).params if x.name == "out")
+    assert core_homes.find_home(out.type.convert(str(copy), out, None)).url == URL

@@ -3,6 +3,7 @@ import pytest
 from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.buckets import logs
 from diamond.runtime.storage import files
+from diamond.runtime.storage.log_pieces import join_pieces, open_log
 from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.buckets import URL, fail, training, wait_for_upload
 
@@ -24,8 +25,13 @@ def read_on_a_disk(objects, folder):
     for name, data in objects.items():
         if name.startswith("run/metrics"):
             (folder / name.removeprefix("run/")).write_bytes(data)
-    log = (open_to_read(folder) / "metrics.jsonl").read_bytes()
-    assert [path.name for path in folder.iterdir()] == ["metrics.jsonl"]
+    names = sorted(folder.iterdir())
+    with open_log(open_to_read(folder), "metrics.jsonl") as file:
+        log = file.read()
+    # The folder may be read-only, or a mounted bucket that a run still writes to.
+    assert sorted(folder.iterdir()) == names
+    join_pieces(folder)
+    assert [path.read_bytes() for path in folder.iterdir()] == [log]
     return log
 
 
@@ -132,3 +138,13 @@ def test_a_run_that_goes_on_on_a_disk_has_its_whole_log(tmp_path):
         (tmp_path / name).write_bytes(data)
     with open_run(tmp_path / "run", "tiny") as run:
         assert run.metrics.read_bytes() == make_lines(0, 11)
+
+
+def test_a_users_own_log_is_neither_downloaded_nor_written(memory):
+    memory.store.put("run/run.json", b"{}")
+    memory.store.put("run/scores.jsonl", b"")
+    with training() as save:
+        assert not (to_run_path(URL) / "scores.jsonl").exists()
+        memory.store.put("run/scores.jsonl", b"{}\n")
+        save(1)
+    assert memory.read_all()["run/scores.jsonl"] == b"{}\n"

@@ -6,7 +6,9 @@ import shutil
 import pytest
 
 from diamond.runtime.assembly.homes import open_to_read, to_run_path
-from diamond.runtime.buckets import homes, publisher
+from diamond.runtime.buckets import homes, publisher, unsent
+from diamond.runtime.buckets.errors import AwayError
+from diamond.runtime.buckets.uploader import Uploader
 from diamond.runtime.failures import RunError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import find_copies
@@ -147,3 +149,65 @@ def test_a_process_that_lives_on_keeps_what_it_has_not_sent(memory, monkeypatch,
             raise KeyboardInterrupt
     open_to_read(URL)
     assert list_manifests() == [1]
+
+
+def test_a_killed_run_sends_nothing_that_it_had_only_downloaded(memory):
+    for name in ("run.json", "blocks/1.npz", "notes.json"):
+        memory.store.put(f"run/{name}", b"{}")
+    kill_a_run(memory)
+    # Another process of that run has sent the first, and the user the second.
+    for name in ("blocks/1.npz", "notes.json"):
+        memory.store.put(f"run/{name}", b"newer")
+    with training(print):
+        assert list_steps(memory) == [2, 3]
+    objects = memory.read_all()
+    assert objects["run/blocks/1.npz"] == objects["run/notes.json"] == b"newer"
+
+
+def test_a_manifest_whose_answer_was_lost_is_not_another_runs(memory, monkeypatch):
+    commit = Uploader.commit
+
+    def lose_answer(*arguments):
+        commit(*arguments)
+        memory.before = fail
+        raise AwayError("no answer")
+
+    monkeypatch.setattr(publisher, "PATIENCE_SECONDS", 0)
+    with (
+        monkeypatch.context() as patch,
+        pytest.raises(RunError),
+        training(print) as save,
+    ):
+        patch.setattr(Uploader, "commit", lose_answer)
+        save(1)
+        with contextlib.suppress(RunError):
+            wait_for_upload()
+        for step in (2, 3, 4):
+            save(step)
+    memory.before = lambda name: None
+    with contextlib.suppress(FileNotFoundError):
+        memory.store.delete("run/run.lock")
+    with training(print):
+        assert restore(open_reader()) == 4
+
+
+def test_a_deleted_run_does_not_come_back_at_the_second_start(memory):
+    copy = kill_a_run(memory) / "s3/lab/run"
+    record = unsent._read_record(copy)
+    unsent.write_record(copy, record._replace(sent={}))  # as if it had sent no step
+    memory.store.delete(list(memory.read_all()))
+    for _ in range(2):
+        with training(print):
+            assert list_steps(memory) == []
+
+
+def test_a_copy_for_another_endpoint_is_named_and_left(memory):
+    copy = kill_a_run(memory) / "s3/lab/run"
+    unsent.write_record(copy, unsent._read_record(copy)._replace(store="other"))
+    start_a_command()
+    notes = []
+    with training(notes.append):
+        assert list_steps(memory) == [1]
+    [note] = notes
+    assert "was saved for another endpoint" in note
+    assert list_manifests() == [2, 3]

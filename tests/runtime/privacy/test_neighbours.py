@@ -32,7 +32,7 @@ from diamond.runtime.data.readers import arrays, images
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.privacy import sampling
-from diamond.runtime.privacy.promise import format_promise, read_promise
+from diamond.runtime.privacy.promise import format_promise, make_promise, read_promise
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.private import write_private
 from tests.helpers.studies import Consortium
@@ -303,3 +303,14 @@ def test_only_what_the_promise_names_differs(kind, run, tmp_path, monkeypatch):
     uncovered = itertools.filterfalse(UNDER_THE_NOISE.fullmatch, of_the_sample)
     assert [x for x in uncovered if "data contents" in x or not is_named(x)] == []
     assert not any(RECORD[:8] in f"{place} {value}" for place, value in first.items())
+
+
+def test_the_promise_names_a_token_that_decides_the_vocabulary(tmp_path):
+    (tmp_path / "data0").mkdir()
+    tokens = draw_rows(False, 8, high=20)
+    tokens[-1, -1] = 4321
+    np.savez(tmp_path / "data0/d.npz", x=tokens, labels=tokens)
+    data = 'arrays { file = "FOLDER/d.npz"; targets = "labels"'
+    scheme, _ = load_text(write_scheme("tokens", data))
+    assert diamond.open_data(scheme, tmp_path).num_classes == 4322
+    assert "the highest class or token" in str(make_promise(scheme))
