@@ -37,7 +37,7 @@ from diamond.runtime.assembly.homes import (
     read_configs_from,
     to_run_path,
 )
-from diamond.runtime.assembly.methods import is_sums, name_user_sums
+from diamond.runtime.assembly.methods import name_user_sums
 from diamond.runtime.assembly.models import Examples, add_imported, build_task
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
@@ -58,8 +58,8 @@ from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.sums.contract import Sums
 from diamond.runtime.system.notes import WarningNote, pass_warnings
+from diamond.runtime.tasks.sums_contract import Sums
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
@@ -426,7 +426,8 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
 def _name_model(scheme: Scheme, model: Any) -> tuple[Scheme, Any]:
     if not isinstance(scheme, Scheme):
         raise TypeError("expected a `Scheme`: read a file with `diamond.load(path)`")
-    return (name_user_sums(scheme, model), None) if is_sums(model) else (scheme, model)
+    is_sums = isinstance(model, Sums)
+    return (name_user_sums(scheme, model), None) if is_sums else (scheme, model)
 
 
 def _issue_warnings(diagnostics: Sequence[Diagnostic]) -> None:

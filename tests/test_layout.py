@@ -69,6 +69,7 @@ ROOMS = {
         "devices",
         "targets",
         "processes",
+        "homes",
         "checkpoints",
         "weights",
         "supervisor",

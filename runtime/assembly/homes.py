@@ -12,7 +12,7 @@ from pathlib import Path
 
 from diamond.dsl.check.pretrained import locate_configs
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.checkpoints.homes import find_home, set_home_of_copies
+from diamond.runtime.homes import find_home, set_home_of_copies
 from diamond.runtime.storage.bucket_paths import is_copy, parse_url
 from diamond.runtime.storage.files import to_local_path
 

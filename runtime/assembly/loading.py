@@ -20,7 +20,6 @@ from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.old_formats import CURRENT, FORMAT_2_MARKER, Rules, find_rules
 from diamond.runtime.data.options import Descriptions, ReadOptions
@@ -34,6 +33,7 @@ from diamond.runtime.failures import (
     SetupError,
     wrap_value_errors,
 )
+from diamond.runtime.homes import find_home
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory

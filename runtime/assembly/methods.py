@@ -48,15 +48,6 @@ def open_sums(
     return session
 
 
-def is_sums(model: object) -> bool:
-    """Returns whether a model from Python is a result of `diamond.sums`."""
-    if not isinstance(model, tuple):  # Other models need not load the application.
-        return False
-    from diamond.runtime.sums.contract import Sums
-
-    return isinstance(model, Sums)
-
-
 def name_user_sums(scheme: Scheme, algorithm: Any) -> Scheme:
     """Returns the scheme with a model `sums` that stands for the user's algorithm."""
 

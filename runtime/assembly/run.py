@@ -20,11 +20,11 @@ from diamond.runtime.assembly.explanation import list_disclosures
 from diamond.runtime.assembly.methods import open_batches
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.checkpoints import abstract_state
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.devices import limit_kept_memory
+from diamond.runtime.homes import find_home
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import DISCLOSURES

@@ -32,13 +32,13 @@ from diamond.runtime.buckets.lease import (
 )
 from diamond.runtime.buckets.publisher import LOST_FILE, Publisher
 from diamond.runtime.buckets.uploader import CHECKPOINT, Uploader
-from diamond.runtime.checkpoints.homes import NOT_A_RUN, Disk
 from diamond.runtime.failures import (
     PeerLostError,
     RunError,
     SetupError,
     wrap_os_errors,
 )
+from diamond.runtime.homes import NOT_A_RUN, Disk
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
 from diamond.runtime.processes.peers import fail_together

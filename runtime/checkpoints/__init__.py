@@ -13,9 +13,8 @@ files, compares the arrays (`mismatches.py`), and loads them. `resize.py` conver
 for another number of replicas, and `reshard.py` for another sharding. `muon_moments.py`
 and `gained_parameters.py` convert the states of older formats.
 
-`data_checksums.py` lets a resumed run notice that its data has changed. `homes.py`
-hides whether the run lies on a disk or in a bucket, and `io_errors.py` words the
-errors.
+`data_checksums.py` lets a resumed run notice that its data has changed. `io_errors.py`
+words the errors.
 """
 
 from diamond.runtime.checkpoints.leaves import abstract_state as abstract_state

@@ -30,7 +30,6 @@ from diamond.runtime.checkpoints import (
     resize,
 )
 from diamond.runtime.checkpoints.gained_parameters import make_gained
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.checkpoints.io_errors import wrap_io_errors
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
@@ -47,6 +46,7 @@ from diamond.runtime.failures import (
     RunError,
     SetupError,
 )
+from diamond.runtime.homes import find_home
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage import files

@@ -18,12 +18,12 @@ from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.actors.transports.processes import ProcessTransport
 from diamond.runtime.assembly.homes import open_root
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.failures import SetupError
+from diamond.runtime.homes import find_home
 from diamond.runtime.monitoring.tensorboard import tensorboard
 from diamond.runtime.storage import lock
 from diamond.runtime.system.extras import format_extra_command

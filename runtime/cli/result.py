@@ -11,8 +11,8 @@ import click
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.cli.output import print_json, print_summary
+from diamond.runtime.homes import find_home
 from diamond.runtime.reports.sections import Section, format_cell, format_section
 from diamond.runtime.storage.sites import label_sites
 

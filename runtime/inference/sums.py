@@ -32,11 +32,11 @@ from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import COLUMNS, read_columns
-from diamond.runtime.sums.contract import Arrays, Columns, Records
 from diamond.runtime.sums.passes import IS_DONE
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.tables.values import make_sort_key
 from diamond.runtime.tables.wildcards import select_columns
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Records
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.saved_weights import read_weights
 from diamond.runtime.training.session import Session

@@ -7,7 +7,7 @@ from pathlib import Path
 from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.inference.prediction_files import escape_formula
 from diamond.runtime.storage.outputs import check_replaceable
-from diamond.runtime.sums.contract import Records
+from diamond.runtime.tasks.sums_contract import Records
 
 
 def write_table(records: Records, path: Path, command: str) -> None:

@@ -30,11 +30,11 @@ from diamond.dsl.vocabulary.sums import (
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import CLUSTER, EVENT
 from diamond.runtime.failures import DataError
-from diamond.runtime.sums.contract import Columns, StudyRows
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions.design import Design, Variable
 from diamond.runtime.sums.rows import list_blocks, make_rows
 from diamond.runtime.tables.wildcards import select_columns
+from diamond.runtime.tasks.sums_contract import Columns, StudyRows
 
 # With fewer rows for each coefficient, a model nearly repeats its rows. DataSHIELD, a
 # system for analyses across hospitals, has the same rule.

@@ -14,7 +14,7 @@ import numpy as np
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.runtime.reports.sections import format_cell
-from diamond.runtime.sums.contract import Records
+from diamond.runtime.tasks.sums_contract import Records
 
 MAX_ESTIMATES = 100
 RATIO_LIMITS = 1e-6, 1e6  # An interval beyond these runs off the axis.

@@ -18,8 +18,8 @@ from diamond.runtime.reports.sections import (
     format_cell,
     format_records,
 )
-from diamond.runtime.sums.contract import Records
 from diamond.runtime.sums.regressions.regression_tables import INTERCEPT
+from diamond.runtime.tasks.sums_contract import Records
 
 # The table of a survival curve, and its numbers at risk, show at most this many times.
 MAX_TIMES = 11

@@ -9,7 +9,7 @@ until the model says that it is done:
 2. An all-reduce adds the sites' sums, and gives every site the totals (`passes.py`).
 3. Each site updates the parameters from those totals, with the same result.
 
-Start with `contract.py`, which says what a model must provide, and then read
+Start with `tasks/sums_contract.py`, which says what a model must provide, and then read
 `models/kmeans.py` as an example. `build.py` makes the model that a *scheme*, the user's
 declaration of the run, asks for, and `method.py` hands it to the training loop.
 

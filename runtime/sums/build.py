@@ -28,7 +28,6 @@ from diamond.dsl.vocabulary.sums import (
     get_terms,
 )
 from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
 from diamond.runtime.sums.joined import join_sums
 from diamond.runtime.sums.models.components import components
 from diamond.runtime.sums.models.describe import describe
@@ -38,6 +37,7 @@ from diamond.runtime.sums.models.kmeans import kmeans
 from diamond.runtime.sums.regressions.cox import cox
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.sums.regressions.regression import regression
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, Sums, SumsFactory
 
 MODELS: dict[type, SumsFactory] = {
     Linear: regression,

@@ -12,7 +12,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Factors, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import format_value
-from diamond.runtime.sums.contract import Columns
+from diamond.runtime.tasks.sums_contract import Columns
 
 COLUMNS = "columns"  # key in `inputs.json`, and in a site's summary
 

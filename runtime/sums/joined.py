@@ -6,7 +6,7 @@ as descriptive statistics. Their sums travel together with the regression's.
 
 import numpy as np
 
-from diamond.runtime.sums.contract import Arrays, Records, StudyRows, Sums
+from diamond.runtime.tasks.sums_contract import Arrays, Records, StudyRows, Sums
 
 
 def join_sums(main: Sums, name: str, other: Sums) -> Sums:

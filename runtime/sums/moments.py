@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
-from diamond.runtime.sums.contract import LOSS, Columns
+from diamond.runtime.tasks.sums_contract import LOSS, Columns
 
 Array = NDArray[Any]
 # Sums count as accurate if the variance is at least this share of the second moment.

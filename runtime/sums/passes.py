@@ -26,8 +26,8 @@ from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults, gather_locally
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.sums.rows import add_up, join_blocks, list_blocks, make_rows
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.training.engine import FitError
 
 # The state has two entries beside the model's parameters: the vector in which the

@@ -19,7 +19,7 @@ from diamond.runtime.data import Batch, DataError, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, ROLES, concat_batches
 from diamond.runtime.data.sampling import count_sampled_rows
-from diamond.runtime.sums.contract import StudyRows
+from diamond.runtime.tasks.sums_contract import StudyRows
 
 # Data in memory is cut into blocks of this many chunks.
 CHUNKS_PER_BLOCK = 32

@@ -12,8 +12,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from diamond.runtime.checkpoints.homes import find_home
 from diamond.runtime.failures import Failure, format_reason
+from diamond.runtime.homes import find_home
 from diamond.runtime.processes import ALONE
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import show_urls

@@ -14,5 +14,6 @@ reading at `task.py`, which makes one from a *scheme*, the user's declaration of
    `groups.py`. `varied.py` lets it read hyperparameters from its state.
 
 `build_task.py` joins these parts. `tracing.py` inspects a model on the way, without
-allocating its parameters.
+allocating its parameters. A model that learns by sums has no `Task` of this kind, and
+`sums_contract.py` says what it provides instead.
 """

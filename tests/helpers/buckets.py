@@ -9,7 +9,7 @@ import pytest
 
 from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
-from diamond.runtime.checkpoints.homes import find_home
+from diamond.runtime.homes import find_home
 from diamond.runtime.training.saving.run_directory import open_run
 
 URL = "s3://lab/run"

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.runtime.sums.build import MODELS
-from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, Sums
 
 
 class Fit(NamedTuple):

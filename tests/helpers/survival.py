@@ -6,7 +6,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.sums.build import make_sums
-from diamond.runtime.sums.contract import Columns, StudyRows
+from diamond.runtime.tasks.sums_contract import Columns, StudyRows
 from tests.helpers.sums import Fit
 
 

@@ -277,7 +277,7 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         )
         return
 
-    from diamond.runtime.checkpoints.homes import find_home
+    from diamond.runtime.homes import find_home
     from diamond.runtime.supervisor.templates import TEMPLATES, SchedulerJob
 
     reason = (

@@ -15,7 +15,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Components
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, Sums
 from diamond.runtime.training.engine import FitError
 
 

@@ -13,10 +13,16 @@ import numpy as np
 from diamond.dsl.vocabulary.sums import Describe
 from diamond.runtime.data.dataset import EVENT
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, Columns, Records, StudyRows, Sums
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.tables.wildcards import select_columns
+from diamond.runtime.tasks.sums_contract import (
+    Arrays,
+    Columns,
+    Records,
+    StudyRows,
+    Sums,
+)
 
 MAX_GROUPS = 100
 _NOTES = (

@@ -22,7 +22,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, Rows, Sums
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, Rows, Sums
 
 SIDES = ("users", "items")
 

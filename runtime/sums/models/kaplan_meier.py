@@ -19,11 +19,17 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import KaplanMeier
 from diamond.runtime.data.dataset import EVENT
-from diamond.runtime.sums.contract import Arrays, Columns, Records, StudyRows, Sums
 from diamond.runtime.sums.models.describe import Groups, find_groups
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions import inference
 from diamond.runtime.sums.regressions.risk_sets import sort_by_time
+from diamond.runtime.tasks.sums_contract import (
+    Arrays,
+    Columns,
+    Records,
+    StudyRows,
+    Sums,
+)
 from diamond.runtime.training.evaluation.bins import pool_counts
 
 

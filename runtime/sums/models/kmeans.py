@@ -21,7 +21,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import KMeans
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, Rows, Sums
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, Rows, Sums
 from diamond.runtime.training.engine import FitError
 
 # The first centers are scattered around the mean by this many standard deviations.

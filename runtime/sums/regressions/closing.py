@@ -15,13 +15,13 @@ import numpy as np
 
 from diamond.runtime.data.dataset import CLUSTER
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, StudyRows, Sums
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions.linear_model import (
     LinearModel,
     count_coefficients,
 )
 from diamond.runtime.sums.regressions.newton import unpack_hessian
+from diamond.runtime.tasks.sums_contract import Arrays, StudyRows, Sums
 from diamond.runtime.training.engine import FitError
 from diamond.runtime.training.evaluation.bins import (
     NUM_SCORE_BINS,

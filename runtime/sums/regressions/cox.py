@@ -17,7 +17,6 @@ import numpy as np
 from diamond.dsl.vocabulary.sums import Cox
 from diamond.runtime.data.dataset import EVENT
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions import degeneracy, newton
 from diamond.runtime.sums.regressions.closing import add_closing_pass
@@ -29,6 +28,7 @@ from diamond.runtime.sums.regressions.linear_model import (
 )
 from diamond.runtime.sums.regressions.regression import solve_model
 from diamond.runtime.sums.regressions.risk_sets import PartialLikelihood
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.training.engine import FitError
 
 # A coefficient is taken to grow without bound once the curvature along it, per event

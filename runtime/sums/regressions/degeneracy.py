@@ -10,8 +10,8 @@ if some direction moves rows towards their class, and none away from it.
 
 import numpy as np
 
-from diamond.runtime.sums.contract import Columns
 from diamond.runtime.sums.moments import Array, name_columns
+from diamond.runtime.tasks.sums_contract import Columns
 from diamond.runtime.training.engine import FitError
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.

@@ -23,9 +23,9 @@ from diamond.dsl.vocabulary.transforms import (
     Spline,
     Transform,
 )
-from diamond.runtime.sums.contract import Columns, Sums
 from diamond.runtime.sums.moments import check_unknowns, name_columns
 from diamond.runtime.tables.wildcards import select_columns
+from diamond.runtime.tasks.sums_contract import Columns, Sums
 
 
 class Variable(NamedTuple):

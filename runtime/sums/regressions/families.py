@@ -17,7 +17,6 @@ import numpy as np
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
 from diamond.runtime.data.dataset import OFFSET, format_value
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows
 from diamond.runtime.sums.moments import Array, solve
 from diamond.runtime.sums.regressions import likelihoods
 from diamond.runtime.sums.regressions.linear_model import (
@@ -29,6 +28,7 @@ from diamond.runtime.sums.regressions.linear_model import (
     get_offsets,
 )
 from diamond.runtime.tables.values import Value, select_names
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows
 from diamond.runtime.training.engine import FitError
 
 # An offset is the logarithm of a rate or of odds, so a larger one must be a mistake.

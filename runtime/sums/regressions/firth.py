@@ -17,9 +17,9 @@ from functools import partial
 import numpy as np
 
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, StudyRows, Sums
 from diamond.runtime.sums.regressions import newton
 from diamond.runtime.sums.regressions.families import Family
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays, StudyRows, Sums
 
 MAX_PASSES = 300
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.sums.contract import Records
 from diamond.runtime.sums.moments import Array, make_table
+from diamond.runtime.tasks.sums_contract import Records
 
 CONFIDENCE = 0.95
 

@@ -26,8 +26,8 @@ import numpy as np
 
 from diamond.runtime.data.dataset import OFFSET
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, Columns, Rows, StudyRows
 from diamond.runtime.sums.moments import Array
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, StudyRows
 
 # This stands for an unknown objective, so that the next one counts as an improvement.
 NO_OBJECTIVE = 1e300

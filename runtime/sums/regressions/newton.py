@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions import degeneracy, whitening
 from diamond.runtime.sums.regressions.linear_model import (
@@ -28,6 +27,7 @@ from diamond.runtime.sums.regressions.linear_model import (
     Products,
     is_whitened,
 )
+from diamond.runtime.tasks.sums_contract import LOSS, Arrays
 from diamond.runtime.training.engine import FitError
 
 

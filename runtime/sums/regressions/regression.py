@@ -12,11 +12,11 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
 from diamond.runtime.data import sampling
-from diamond.runtime.sums.contract import Arrays, Columns, Sums
 from diamond.runtime.sums.regressions import families, firth, regression_tables
 from diamond.runtime.sums.regressions.closing import add_closing_pass
 from diamond.runtime.sums.regressions.linear_model import NO_OBJECTIVE
 from diamond.runtime.sums.regressions.newton import Newton
+from diamond.runtime.tasks.sums_contract import Arrays, Columns, Sums
 from diamond.runtime.training.engine import FitError
 
 # The fit to a sample stops at this tolerance, since its sampling error is larger

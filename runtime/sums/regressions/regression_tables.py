@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, Records
 from diamond.runtime.sums.regressions import degeneracy, inference
 from diamond.runtime.sums.regressions.linear_model import (
     LinearModel,
     count_coefficients,
     is_whitened,
 )
+from diamond.runtime.tasks.sums_contract import Arrays, Records
 
 FEW_CLUSTERS = 30
 INTERCEPT = "(intercept)"

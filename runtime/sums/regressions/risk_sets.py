@@ -14,8 +14,8 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.runtime.data.dataset import EVENT, OFFSET
-from diamond.runtime.sums.contract import StudyRows
 from diamond.runtime.sums.moments import Array
+from diamond.runtime.tasks.sums_contract import StudyRows
 
 BLOCK_ROWS = 4096  # The temporaries of a block stay in the cache.
 MAX_SCORE = 300.0  # The ratio of two risks is then still finite.

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime.checkpoints.homes import NOT_A_RUN, find_home
 from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.homes import NOT_A_RUN, find_home
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.storage import files, lock
 from diamond.runtime.storage.log_pieces import join_pieces

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from obstore.exceptions import AlreadyExistsError
 
+from diamond.runtime import homes as core_homes
 from diamond.runtime.assembly.homes import to_run_path
 from diamond.runtime.buckets import clients, lease, publisher
 from diamond.runtime.buckets.bucket import QUICK_SECONDS, Bucket
 from diamond.runtime.buckets.lease import Lease, LeaseLostError, hold_lease
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints import homes as core_homes
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files

@@ -11,9 +11,9 @@ from diamond.runtime.inference.sums import Findings
 from diamond.runtime.monitoring import plot
 from diamond.runtime.reports.sections import format_section
 from diamond.runtime.reports.study import describe_findings
-from diamond.runtime.sums.contract import Columns
 from diamond.runtime.sums.models.kaplan_meier import _tabulate_curve
 from diamond.runtime.sums.regressions.inference import tabulate_coefficients
+from diamond.runtime.tasks.sums_contract import Columns
 from tests.helpers.survival import TRIAL, fit_study, make_trial
 
 ODD = r"_$\frac$"  # Matplotlib would drop it from a legend, or fail to typeset it.

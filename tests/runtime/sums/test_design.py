@@ -9,8 +9,8 @@ from diamond import Bands, Interaction, Linear, Log, Powers, Spline
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import DataError
-from diamond.runtime.sums.contract import Columns
 from diamond.runtime.sums.regressions.design import Design
+from diamond.runtime.tasks.sums_contract import Columns
 from diamond.runtime.training.engine import FitError
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import make_rows, train

@@ -9,7 +9,7 @@ from sklearn.datasets import load_breast_cancer, load_diabetes, load_wine
 from sklearn.linear_model import LinearRegression, LogisticRegression, Ridge
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic
-from diamond.runtime.sums.contract import Rows
+from diamond.runtime.tasks.sums_contract import Rows
 from diamond.runtime.training.engine import FitError
 from tests.helpers.sums import fit
 

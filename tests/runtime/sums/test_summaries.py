@@ -10,8 +10,8 @@ import diamond
 from diamond.dsl.vocabulary import Cox, Describe, KaplanMeier, Powers
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums import passes
-from diamond.runtime.sums.contract import Sums
 from diamond.runtime.sums.joined import join_sums
+from diamond.runtime.tasks.sums_contract import Sums
 from diamond.runtime.training.evaluation.bins import pool_counts
 from tests.helpers.regressions import make_rows
 from tests.helpers.survival import TRIAL, fit_study, make_trial, read_table
