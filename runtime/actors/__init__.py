@@ -1,1 +1,19 @@
-"""The fault-tolerant `actors` engine, which runs each replica in a separate process."""
+"""The fault-tolerant `actors` engine, which runs each replica in a separate process.
+
+Such a process is a *member*. The *launcher* starts the members and hosts the
+*coordinator*, which assigns their work and carries on when one is lost. Start reading
+at `launch_islands` in `launch.py`, which takes a run through these stages:
+
+1. `check.py` refuses a scheme that this engine cannot run.
+2. `roles.py` builds the coordinator and the members, which either train in rounds
+   (`rounds/`) or push to a parameter server (`server/`). `job.py` gives both their data
+   and checkpoints.
+3. `event_loop.py` starts the members through a transport (`transports/`), and feeds
+   their messages to the coordinator, whose interface is in `coordination.py`.
+4. `journal.py` logs every event, and `result.py` sums the run up.
+
+Both coordinators assign ranks with `roster.py` and data with `ledger.py`, and
+`decisions.py` tells them when to save, evaluate or stop. `messages.py` defines what a
+message is, and each `protocol.py` declares some kinds. `replay.py` reproduces a run
+from its log.
+"""

@@ -1,8 +1,9 @@
-"""Applies a `RunController` for a coordinator, whose members save and evaluate.
+"""Decides for a coordinator when its run saves, evaluates, rolls back or stops.
 
-The mesh engine saves a state after it has seen its metrics. A coordinator learns them
-only when training may have gone on. So with `keep` or `stop`, every evaluated state is
-saved first, and an early stop returns to that checkpoint and ends there.
+A `RunController` has the rules, as it does for the mesh engine. That engine saves a
+state after it has seen its metrics, but a coordinator learns them from a member, when
+training may have gone on. So with `keep` or `stop`, every evaluated state is saved
+first, and an early stop returns to that checkpoint and ends there.
 """
 
 from collections.abc import Iterable
@@ -31,7 +32,7 @@ class Decisions:
         self._start_step = 0
 
     def begin(self, step: int) -> dict[str, Any]:
-        """Starts from the checkpoint of `step`, and returns the fields of "begun".
+        """Starts from the checkpoint of `step`, and returns the fields to log for it.
 
         Raises:
             RunError: If the run has returned to this checkpoint too often.
@@ -59,11 +60,16 @@ class Decisions:
     def plan(
         self, before: int, after: int, *, ends_run: bool = False
     ) -> dict[str, Any]:
-        """Returns `evaluates`, `saves`, `best_step` and `left_out` for a new step."""
+        """Returns what is due when the run advances from step `before` to `after`.
+
+        The keys are the fields `evaluates`, `saves`, `best_step` and `left_out` of an
+        `Instruction`.
+        """
         controller = self.controller
         evaluates, saves = controller.find_due(before, after)
         if ends_run:
-            # Where a signal stops a run must not count towards `keep` or `stop`.
+            # A signal stops a run at an arbitrary step, whose metrics must not count
+            # towards `keep` or `stop`.
             evaluates |= after >= self.num_steps or not controller.uses_evaluations
         saves |= ends_run or (evaluates and controller.uses_evaluations)
         best_step = controller.best_step

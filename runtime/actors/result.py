@@ -1,4 +1,4 @@
-"""The result of a run whose members train in processes of their own."""
+"""Sums up a run whose members train in processes of their own, from its journal."""
 
 import math
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""Tells a site what will leave it, before anything does."""
+"""Writes the text that tells a site's user what will leave the site, before it does.
+
+The text has the scheme, any promise of privacy, and a list of all that the site will
+send, with sizes where they are known. The user agrees to this very text, and the site's
+audit log keeps it. The list is also stored with the checkpoints.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -38,9 +43,10 @@ def describe_study(
         scheme: What the coordinator serves.
         site: This site's index.
         address: Where the coordinator is.
-        preview: This site's data, and the study as if all sites had such data. None if
-            the model depends on classes that only other sites have, or is not here.
-        policies: The site's.
+        preview: This site's data, and the study as it would be if all sites had such
+            data. It is None if the site cannot plan alone, because the model depends on
+            classes that only other sites have, or has not been fetched yet.
+        policies: The site's policies, which may keep its metrics from leaving.
     """
     lines = [f"{address} asks this site to train as site {site}:", ""]
     lines += _indent(emit_scheme(scheme).splitlines())
@@ -62,10 +68,15 @@ def describe_study(
 def list_disclosures(
     study: Study, statistics: Sequence[str] = (), policies: Collection[Policy] = ()
 ) -> list[str]:
-    """Lists what leaves a site. A coordinator knows only the kinds of `statistics`."""
+    """Returns the lines that list what leaves a site, grouped by when it leaves.
+
+    A site passes the `statistics` that it will send. The coordinator does not know them
+    in detail and passes none, so its list names only their kinds.
+    """
     total = format_bytes(study.estimate_sent_bytes())
     inputs = name_inputs(study) if statistics else "its preprocessing or tokenizer"
-    # A smaller size would ask for consent again whenever a mean gains a digit.
+    # A small size is not shown. It changes whenever a column's mean gains a digit, and
+    # every change of this text asks for consent again.
     if statistics and (size := len(encode_inputs(study))) >= MIN_LISTED_BYTES:
         inputs += f": {format_bytes(size)}"
     kinds, changes = _WITHOUT_PREVIEW[0], _CHANGES
@@ -114,6 +125,7 @@ _WITHOUT_PREVIEW = (
 
 
 def _describe_rounds(study: Study, keeps_metrics: bool) -> list[str]:
+    """Returns a line for each kind of value that a site sends during training."""
     session = study.session
     lines = describe_exchanges(session)
     if session.scheme.train.privacy is None:
@@ -136,6 +148,7 @@ def _describe_rounds(study: Study, keeps_metrics: bool) -> list[str]:
 
 
 def _describe_requests(study: Study, inputs: str) -> list[str]:
+    """Returns a line for each thing that a site sends only if it is asked to."""
     model = format_bytes(count_bytes(study.replica_layouts))
     state = format_bytes(count_bytes(study.list_common_layouts(study.num_steps)))
     owner = "its own" if study.needs_mean(study.num_steps) else "the common"

@@ -1,7 +1,9 @@
-"""What a coordinator accepts from a site next, down to every type and shape.
+"""Predicts what a site may send next, down to the type and shape of every array.
 
 A site only ever answers, so each message to it determines the ones that may come back.
-They are checked by their headers, before any memory is taken for their arrays.
+The coordinator compares the header of an arriving message with that prediction before
+it takes any memory for the arrays, and drops a site that sends anything else.
+`protocol.py` then checks the types of the fields that are accepted here with any value.
 """
 
 import math
@@ -36,7 +38,12 @@ MAX_NUMBER = 1e100  # Sums and squares of losses and metrics stay finite.
 
 
 class Expected(NamedTuple):
-    """One message. A field is given by its value, or by a test of it."""
+    """A message that a site may send.
+
+    `fields` has every key of its header but the kind, each with the required value or
+    with a function that tests the value. `layouts` has the types and shapes of its
+    arrays.
+    """
 
     kind: str
     fields: Mapping[str, Any] = {}
@@ -44,7 +51,7 @@ class Expected(NamedTuple):
 
 
 def accept_any(value: Any) -> bool:
-    """The test of a field that is checked after its arrival."""
+    """Accepts any value, for a field that is checked once the message has arrived."""
     return True
 
 
@@ -53,6 +60,7 @@ def _is_float(value: Any) -> bool:
 
 
 def _is_saved(value: Any) -> bool:
+    """Returns whether a value is a short list of pairs, such as `[step, history]`."""
     return (
         type(value) is list
         and len(value) <= MAX_SAVED_STEPS
@@ -61,6 +69,7 @@ def _is_saved(value: Any) -> bool:
 
 
 def _is_sketch(value: Any) -> bool:
+    """Returns whether a value has the form of a `Study.start_sketch`."""
     is_pair = type(value) is list and [*map(type, value)] == [float, float]
     return is_pair and all(map(math.isfinite, value))
 
@@ -73,7 +82,11 @@ _EXPECT_FAIL = Expected(Fail.kind, {"cause": list(FAILURES).__contains__})
 
 
 class Expectations:
-    """The messages that one connection owes, in order. Safe to use from two threads."""
+    """The messages that a site owes on one connection, in their order.
+
+    An instance is true while the site owes a message. The connection's thread calls
+    `check` while the main thread adds expectations, so a lock guards them.
+    """
 
     def __init__(self, *choices: Expected) -> None:
         self._lock = threading.Lock()
@@ -99,7 +112,10 @@ class Expectations:
             self._at_any_time[message.kind] = message
 
     def check(self, header: Mapping[str, Any], layouts: Layouts) -> None:
-        """Consumes the next expectation, or raises `ValueError` with a phrase."""
+        """Ticks off the expected message that a header belongs to.
+
+        If there is none, this raises `ValueError` with a phrase to follow "site 2".
+        """
         kind = header["kind"]
         with self._lock:
             expected = self._at_any_time.pop(kind, None)
@@ -136,7 +152,7 @@ class RoundExpectations:
         self._batches: dict[Any, list[Pieces]] = {}
 
     def list_reports(self, instruction: Instruction) -> list[Expected]:
-        """Returns what a site sends before it trains."""
+        """Returns the messages that an instruction calls for before the training."""
         study, step = self._study, {"step": instruction.step}
 
         def has_sums(sums: Any) -> bool:

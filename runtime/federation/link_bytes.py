@@ -27,14 +27,14 @@ from diamond.runtime.federation.protocol import Piece, SiteDone
 
 
 class LinkBytes(NamedTuple):
-    """What one site sends and receives, with all headers and acknowledgements."""
+    """The bytes that one site sends and receives, with headers and acknowledgements."""
 
     sent: float = 0.0
     received: float = 0.0
 
 
 class LinkEstimate(NamedTuple):
-    """The traffic of training in a complete group.
+    """The traffic of one site while all sites take part in the training.
 
     Attributes:
         exchanges: The mean bytes of one exchange, by its name.
@@ -73,7 +73,8 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         per_step += costs
         exchanges[exchange.name] = _add((r * plan.steps / num_due, c) for r, c in costs)
         num_rounds += num_due
-    # Batch statistics and loss weights take a trip each, in every step.
+    # Batch statistics and loss weights each travel to the coordinator and back in every
+    # step.
     sums = [m for t in plan.traffic if axis.name in t.axes for m in t.messages]
     per_step += [(1.0, _count_trips([message], axis, 1)) for message in sums]
     rounds_per_step = 1.0 if sums else num_rounds / plan.steps
@@ -82,7 +83,11 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
 
 
 def describe_link(scheme: Scheme, plan: Plan) -> str:
-    """Formats `estimate_link_bytes`, for sites or a declared link, or returns ""."""
+    """Returns the estimate as a table, or "" if it is of no interest.
+
+    It is of interest if the data is partitioned among sites, or if the scheme declares
+    a bandwidth for the outermost axis.
+    """
     estimate = estimate_link_bytes(scheme, plan)
     if estimate is None or not (get_partition(scheme) or plan.axes[0].bandwidth):
         return ""
@@ -98,7 +103,10 @@ def describe_link(scheme: Scheme, plan: Plan) -> str:
 def _count_trips(
     messages: Sequence[planning.Message], axis: planning.MeshAxis, copies: int
 ) -> LinkBytes:
-    """Counts a step's collectives, as if those of one kind made one batch."""
+    """Returns the traffic of a step's collectives through the coordinator.
+
+    The estimate assumes that all collectives of one kind travel as one batch.
+    """
     batches: dict[str, Layouts] = defaultdict(list)
     for message in messages:
         if message.axis in ("", axis.name):
@@ -128,7 +136,8 @@ def _count_header(message: Message) -> int:
 
 
 def _count_piece(layouts: Layouts) -> int:
-    # The pieces of a large model may not fit in this machine's memory.
+    # The header is measured with empty arrays, since the pieces of a large model may
+    # not fit in this machine's memory.
     empty = [np.empty((0, shape[1]), dtype) for dtype, shape in layouts]
     payload = sum(np.dtype(t).itemsize * math.prod(shape) for t, shape in layouts)
     return _count_header(Piece(empty)) + payload

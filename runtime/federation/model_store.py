@@ -1,4 +1,9 @@
-"""The checkpoints of a site, and the final model at its coordinator."""
+"""Stores the checkpoints of a site, and the final model at the coordinator.
+
+Each checkpoint records its *history*, which names the start of training that it stems
+from (see `record.py`). It also records whether its model is *common*, that is, the same
+at all sites. Only a common model can be the result of the run.
+"""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -17,12 +22,15 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
 from diamond.runtime.training.saving.run_store import WAY_OUT, open_store
 
-# Keys in a checkpoint's metadata. See `record.py` for the first.
+# These are keys in a checkpoint's metadata.
 HISTORY, IS_COMMON = "history", "is_common"
 
 
 class ModelStore:
-    """Saves states in the layout of the mesh engine, with one member of the site axis.
+    """Saves and restores the states of one site.
+
+    The files have the layout of the mesh engine, as if the axis of the sites had size
+    1, so commands such as `predict` read them like any other checkpoint.
 
     Attributes:
         checkpoints: The underlying files.
@@ -47,10 +55,15 @@ class ModelStore:
         self._forget_checksums()
 
     def _forget_checksums(self) -> None:
+        """Deletes the data's checksums, so that the site may read other data."""
         shutil.rmtree(self._store.run.blocks, ignore_errors=True)
 
     def recover(self, may_have_other_data: bool = False) -> None:
-        """Cleans up after a crash, and checks the scheme, the data and the disk."""
+        """Cleans up after a crash, and checks the scheme, the data and the disk.
+
+        With `may_have_other_data`, the coordinator has recorded that this site's files
+        have changed, so a checkpoint that was trained on the former files is accepted.
+        """
         store = self._store
         store.latest_step = self.checkpoints.recover(self._study.init)
         if store.latest_step is not None:
@@ -114,10 +127,11 @@ class ModelStore:
         return export_replica(self.restore(step), self._program.executables.frozen)
 
     def write_model(self, step: int, model: Sequence[Array], last_step: int) -> None:
-        """Saves the result of a run. Without a history, no training resumes from it.
+        """Saves the final model as the checkpoint of `step`.
 
-        `predict` chooses a checkpoint by the scheme of the latest, so later ones stay
-        only if they end with this run's `last_step`.
+        This checkpoint has no history, so no training resumes from it. `predict` reads
+        the scheme of the latest checkpoint to choose among them all. Later checkpoints
+        are therefore kept only if the one of `last_step` has the current scheme.
         """
         state = self._study.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)

@@ -1,4 +1,9 @@
-"""Brings the files of an imported model from the coordinator to a site."""
+"""Brings the files of an imported model from the coordinator to a site.
+
+The coordinator offers a *listing*, which has the size and the digest of each file. A
+site that lacks the model requests the files part by part, into a hidden folder. That
+folder gets its final name only once all digests match the listing.
+"""
 
 import os
 import re
@@ -25,18 +30,22 @@ PIECE_BYTES = 4 * 2**20
 
 
 def mark_scheme(text: str, listing: Listing) -> str:
-    """Adds a model's digest as a comment, so that other files make another scheme."""
+    """Appends a model's digest to a scheme, so that consent covers its files."""
     return f"{text}\n# {digest_model(listing)}\n" if listing else text
 
 
 def expect_fetch(listing: Listing, token: str = "") -> Expected:
-    """Returns a request. It quotes the last piece's token, so that none pile up."""
+    """Returns the request for a part of a file that a site may send next.
+
+    The request has to quote the random token of the previous part. A site thus cannot
+    ask for parts faster than it reads them, which would fill the coordinator's memory.
+    """
     fields = {"name": list(listing).__contains__, "start": is_count, "token": token}
     return Expected(Fetch.kind, fields)
 
 
 def read_piece(path: Path, start: int) -> FilePart:
-    """Answers a request, or raises `ValueError` with a phrase about the site."""
+    """Reads a part of a file, or raises `ValueError` with a phrase about the site."""
     try:
         with path.open("rb") as file:
             piece = np.frombuffer(os.pread(file.fileno(), PIECE_BYTES, start), np.uint8)
@@ -59,10 +68,14 @@ def parse_listing(value: Any) -> Listing:
 
 
 def has_model(root: Path, folder: str, listing: Listing) -> bool:
-    """Whether a site has these files. Raises `SetupError` if it cannot get them."""
+    """Returns whether a site's `folder` has the listed files, or else does not exist.
+
+    This raises `SetupError` if the folder has other files, or may not be created.
+    """
     path = root / folder
     if not os.path.lexists(path):
-        # Other programs obey a `config.json` in a hidden directory.
+        # A hidden directory is refused, because another program might take a
+        # `config.json` in it for its own settings.
         is_plain = not any(map(is_hidden, Path(folder).parts))
         if is_plain and path.resolve().is_relative_to(root.resolve()):
             return False
@@ -77,7 +90,10 @@ def has_model(root: Path, folder: str, listing: Listing) -> bool:
 
 
 def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) -> None:
-    """Creates the folder `to` once it is whole. A broken download goes on later."""
+    """Downloads a model, and creates the folder `to` once all its files are whole.
+
+    A download that breaks off is resumed by the next call.
+    """
     partial = to.with_name(f".{to.name}.{digest_model(listing)[:16]}.{site}.partial")
     try:
         files.make_directory(partial)
@@ -85,7 +101,8 @@ def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) 
         if list_model_files(partial) != listing:
             shutil.rmtree(partial)
             raise SetupError("the model arrived with another digest: join again")
-        with files.lock_directory(to.parent):  # Sites on trial may share a directory.
+        # In a trial on one machine, several sites may share this directory.
+        with files.lock_directory(to.parent):
             if has_model(to.parent, to.name, listing):
                 shutil.rmtree(partial)
             else:
@@ -97,6 +114,7 @@ def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) 
 
 
 def _download(link: Link, folder: Path, listing: Listing, note: LogFn) -> None:
+    """Requests the bytes that the files in `folder` still lack, and appends them."""
     total, token = sum(size for size, _ in listing.values()), ""
     done = sum(path.lstat().st_size for path in folder.iterdir())
     if total - done > shutil.disk_usage(folder).free:

@@ -17,10 +17,12 @@ import numpy as np
 from diamond.compiler.islands.collectives import Contribution, evaluate_collective
 from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 
-# A piece costs about 150 bytes of headers, and the first one is not overlapped.
+# A batch is cut into about `NUM_PIECES` pieces. Fewer would lengthen the upload of the
+# first, during which nothing is downloaded. More would waste bytes, since each has
+# about 150 bytes of headers.
 MIN_PIECE_BYTES, NUM_PIECES = 4096, 16
-# It also costs the coordinator a millisecond. Pieces below this size are worth that
-# only on the thin links for which exchanges are compressed.
+# A piece also costs the coordinator a millisecond. Pieces below this size are worth
+# that only on the slow links for which exchanges are compressed.
 SMALL_BYTES = 2**15
 # The coordinator holds a piece of every site at once, so more sites get smaller ones.
 LARGE_BYTES, PIECES_PER_SITE = 2**17, 8
@@ -31,7 +33,7 @@ _HAS_ROW_PER_SOURCE = ("all-to-all", "all-gather")
 
 
 class _Span(NamedTuple):
-    """Some columns of one collective."""
+    """A range of columns of the collective with the index `op`."""
 
     op: int
     columns: slice
@@ -105,7 +107,9 @@ class Pieces:
         for i, (op, _) in enumerate(self._spans[index]):
             kind, is_max, pairs = self._ops[op]
             operands = [upload[i] for upload in uploads]
-            if kind == "all-to-all":  # The filler comes back to its site's own row.
+            # A site has left out the row that is meant for itself. Zeros take its
+            # place, and are removed from that site's result below.
+            if kind == "all-to-all":
                 operands = [np.insert(x, p, 0, axis=0) for p, x in enumerate(operands)]
             elif kind != "reduce-scatter":
                 operands = [x[0] for x in operands]
@@ -147,7 +151,11 @@ class Pieces:
     def join_shared(
         self, uploads: Sequence[Sequence[Array]], replies: Sequence[Sequence[Array]]
     ) -> list[Array]:
-        """Returns the `shared` results, from all the pieces of position 0."""
+        """Returns the results that all sites get alike, in the layouts of `shared`.
+
+        `uploads` and `replies` are all the pieces that the site at position 0 has sent
+        and received.
+        """
         ops = [op for op, kind in enumerate(self.kinds) if kind in SHARED_KINDS]
         results = [np.empty(shape, DTYPES[dtype]) for dtype, shape in self.shared]
         by_op = dict(zip(ops, results, strict=True))
@@ -159,7 +167,7 @@ class Pieces:
         return results
 
     def _choose_capacity(self, column_bytes: Sequence[int]) -> int:
-        """Returns the bytes of a piece."""
+        """Returns the bytes of a piece, given those of a column of each operand."""
         total = sum(
             w * size for w, size in zip(self._widths, column_bytes, strict=True)
         )

@@ -158,8 +158,8 @@ class SiteReady(Ready):
 
     Attributes:
         saved: The `[step, history]` of each of its checkpoints; see `record.py`.
-        digest: Its `Study.digest`, which has to equal the coordinator's.
-        start: Its `Study.start_sketch`, which identifies its initial weights.
+        digest: The site's `Study.digest`, which has to equal the coordinator's.
+        start: The site's `Study.start_sketch`, which identifies its initial weights.
         held: The `[step, history]` of a state that it still has in memory, if any.
     """
 
@@ -324,7 +324,9 @@ class QuotaError(RunError):
     """A message would exceed the bytes that a policy allows, and was not sent."""
 
 
-# All that the coordinator learns of an error, whose text may quote a row.
+# The text of a site's error may quote a row of its data, so the coordinator learns only
+# a key of this table. Each key has the errors that it stands for, and a phrase to
+# follow "site 2".
 FAILURES: dict[str, tuple[Any, str]] = {
     "data": (DataError, "could not read its data, or may not use it"),
     "scheme": (
@@ -346,7 +348,7 @@ def classify_failure(error: BaseException) -> str:
 
 
 def describe_silence(patience: float) -> str:
-    """Returns why a site is dropped that is connected, but hangs."""
+    """Returns the reason for dropping a site that is connected but does not answer."""
     return f"has not answered for {patience:g} s (see --patience of `serve`)"
 
 
@@ -365,7 +367,7 @@ def digest_plugins(plugin_files: Sequence[str]) -> dict[str, str]:
 
 
 def check_plugins(theirs: Mapping[str, Any], own: Mapping[str, str]) -> None:
-    """Raises `SetupError` unless a site has just the coordinator's plugins."""
+    """Raises `SetupError` unless a site has exactly the coordinator's plugins."""
     for name in sorted(theirs.keys() | own.keys()):
         if theirs.get(name) != own.get(name):
             raise SetupError(_describe_plugin(clean_text(name), theirs, own))

@@ -31,8 +31,9 @@ class Record:
     Attributes:
         run: Random name, by which a site tells this run's checkpoints from others.
         scheme: Text of the scheme that was last served.
-        gathered: The answers to SCAN and SUMMARY, with one value per site.
-        meta: Result of `describe_run`, once the run is planned.
+        gathered: The answers to the sites' scans and summaries by their kind, each with
+            one value per site.
+        meta: The description that `describe_session` gives of the planned run.
         saved: `[step, history]` of the checkpoints at the sites, oldest first.
         result: The run's result as JSON, once `scheme` is trained to its end.
         has_model: Whether the coordinator has the model of `result`.
@@ -40,7 +41,8 @@ class Record:
         format: The run format by whose rules the sites have described their data.
         left_out: The batches that `non_finite` has skipped.
         scans: Each site's latest scan by its index, empty if the run began without it.
-        marks: The same for `mark_data`.
+        marks: Each site's latest result of `summaries.mark_data` by its index, which
+            changes when the site's files do.
         changes: For each site that was added or has changed its data: the `site`,
             `what` happened, and the `step` after which it counts, or None until then.
         num_restarts: How often the run has gone back to describing the data.
@@ -55,7 +57,7 @@ class Record:
     result: dict[str, Any] | None = None
     has_model: bool = False
     served: list[int] = field(default_factory=list)
-    format: int = 2  # whose records lack the key
+    format: int = 2  # A record without this key is of format 2.
     left_out: list[int] = field(default_factory=list)
     scans: dict[str, Any] = field(default_factory=dict)
     marks: dict[str, str] = field(default_factory=dict)
@@ -64,7 +66,8 @@ class Record:
     doubts: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        if not self.scans:  # Version 1 has only the answers.
+        # A record of version 1 has the scans only among the gathered answers.
+        if not self.scans:
             scans = enumerate(self.gathered.get("scan", ()))
             self.scans = {str(site): scan for site, scan in scans}
 
@@ -80,9 +83,12 @@ class Record:
             self.changes.append({"site": site, "what": what, "step": None})
 
     def date_changes(self, sites: Sequence[int], step: int) -> list[dict[str, Any]]:
-        """Notes that sites train from `step` on, and returns the changes it dates."""
+        """Records that the changes of `sites` count from `step` on.
+
+        This returns the changes that had no step yet, or a later one.
+        """
         changes = [x for x in self.changes if x["site"] in sites]
-        # A rollback brings a change forward.
+        # After a rollback, a change counts from an earlier step than before.
         changes = [x for x in changes if x["step"] is None or x["step"] > step]
         for change in changes:
             change["step"] = step
@@ -119,11 +125,12 @@ class SiteFile:
 
     Attributes:
         run: The coordinator's name for the run, or empty before the first contact.
-        bytes: What has left the site in this run, over all its starts.
+        bytes: The bytes that have left the site in this run, over all its starts.
         accepted: Digest of the scheme that the site has agreed to.
         result: The run's result as JSON, once the site has the model.
-        salt: The secret of `mark_data`.
-        num_restarts: That of the `Record` to which the site's checkpoints belong.
+        salt: The secret that keeps `summaries.mark_data` from revealing a digest.
+        num_restarts: The value of `Record.num_restarts` under which the site's
+            checkpoints were trained.
     """
 
     run: str = ""

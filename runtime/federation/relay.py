@@ -23,13 +23,15 @@ from diamond.runtime.federation.coordinator.backlog import Backlog
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import Piece, require
 
-WAITING_BYTES = 16 * 2**20  # of memory, for the pieces that await those of slower sites
+# Pieces that await those of slower sites may take this much memory in all.
+WAITING_BYTES = 16 * 2**20
 
 
 class PiecewiseLink:
-    """A site's `Link`, which cuts contributions and joins their results.
+    """A site's `Link`, which cuts contributions into pieces and joins their results.
 
-    It belongs below the `GuardedLink`, which vouches for the group and the rank.
+    It belongs below the `GuardedLink`, which checks the group and the rank of an
+    instruction before the member can contribute under it.
     """
 
     def __init__(self, link: Link) -> None:
@@ -86,22 +88,28 @@ class Relayed(rounds.Contribute):
 
 @dataclass
 class _Upload:
+    """The progress of one site through the pieces of one batch."""
+
     pieces: Pieces
     instruction: Instruction
-    is_last: bool  # of the batches of its step
+    is_last: bool  # whether no other batch follows in this step
     backlog: Backlog  # the pieces that are not answered yet
     num_received: int = 0
     num_bytes: int = 0
     latest_reply: Sequence[Array] = ()
-    answered: list[Sequence[Array]] = field(default_factory=list)  # beside `replies`
-    replies: list[Sequence[Array]] | None = None  # only if its means are wanted
+    # These are the site's own pieces, one for each entry of `replies`.
+    answered: list[Sequence[Array]] = field(default_factory=list)
+    # This is a list only after `Relay.watch`.
+    replies: list[Sequence[Array]] | None = None
 
 
 class Relay:
-    """The coordinator's side, which takes only pieces of the expected layouts.
+    """The coordinator's side, which answers a piece once the whole group has sent it.
+
+    `expectations.py` has checked the layouts of each piece before it arrives here.
 
     Args:
-        folder: Where pieces wait beyond `WAITING_BYTES`.
+        folder: The directory in which pieces wait once `WAITING_BYTES` are in memory.
     """
 
     def __init__(self, folder: Path | None = None) -> None:
@@ -116,7 +124,10 @@ class Relay:
         self._uploads[member] = _Upload(pieces, instruction, is_last, backlog)
 
     def watch(self, member: int) -> None:
-        """Keeps the means of the batch that the first member of a group now owes."""
+        """Keeps the replies to a member's current batch, for `read_means`.
+
+        The member must be the first of its group.
+        """
         self._uploads[member].replies = []
 
     def read_means(self, member: int) -> list[Array]:
@@ -127,7 +138,7 @@ class Relay:
         return upload.pieces.join_shared(upload.answered, upload.replies)
 
     def confirm(self, member: int) -> Message:
-        """Returns the Results of a complete batch."""
+        """Returns the Results of a complete batch, which carry its last piece."""
         return rounds.Results(self._uploads[member].latest_reply)
 
     def forget(self, member: int) -> None:
@@ -142,7 +153,8 @@ class Relay:
             The pieces to send now and, after the member's last piece, its contribution
             for the `RoundCoordinator`.
         """
-        if (upload := self._uploads.get(member)) is None:  # It has not awaited a state.
+        # The member has sent a piece before it got the state that it should wait for.
+        if (upload := self._uploads.get(member)) is None:
             return [], None
         pieces, given = upload.pieces, upload.instruction
         index = upload.num_received

@@ -1,4 +1,8 @@
-"""The result of a served run as JSON, which is stored and sent to the sites."""
+"""Converts the result of a served run to and from JSON.
+
+The coordinator stores the result in its record, and tells it to the sites in a Finish
+message. Each site checks it, and stores it too.
+"""
 
 import math
 from collections.abc import Mapping

@@ -1,4 +1,9 @@
-"""What a served run refuses beside a robust mean, since it takes a site at its word."""
+"""Finds the settings by which one site could bypass a robust mean.
+
+A robust mean, such as a median, keeps a few faulty sites from spoiling the updates.
+Some settings, however, believe other things that a site reports, such as its metrics or
+its count of rows. A served run refuses those settings beside a robust mean.
+"""
 
 from collections.abc import Iterator
 
@@ -43,7 +48,7 @@ def find_bypasses(scheme: Scheme) -> Iterator[str]:
 
 
 def describe_few_holders(step: int, count: int, num_witnesses: int) -> str:
-    """Returns the note of a run that resumes only once more sites vouch for a state."""
+    """Returns the note for a run that waits until more sites have its checkpoint."""
     return (
         f"waiting for {num_witnesses} sites that have the checkpoint of step {step:,}, "
         f"since a robust mean does not trust {count}; if the others have lost it, "

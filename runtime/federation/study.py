@@ -1,7 +1,8 @@
-"""What the coordinator and every site derive from the scheme, each for itself.
+"""Derives from the scheme all that the coordinator and the sites must agree on.
 
-Since all derive the same, the coordinator knows the shape of every message before it
-arrives, and a site knows which instructions the scheme calls for.
+A *study* is a scheme that has been planned for the sites' data. Each party derives it
+by itself, and all get the same. The coordinator therefore knows the shape of every
+message before it arrives, and a site knows which instructions the scheme calls for.
 """
 
 import hashlib
@@ -90,14 +91,19 @@ def plan_study(
     is_traced: bool,
     rules: Rules = CURRENT,
 ) -> "Study":
-    """Plans a scheme for opened data, on virtual devices if it is only traced."""
+    """Plans a scheme for opened data, and returns the study.
+
+    The coordinator passes `is_traced`. It only traces the steps to learn their shapes,
+    for which virtual devices suffice.
+    """
     devices = prepare_devices(
         count_member_devices(scheme),
         precision=scheme.train.precision,
         force_virtual=is_traced,
         on_cpu=find_regime(scheme.model).is_on_host,
     )
-    # A site has held its data against the policy while opening it.
+    # The policy is not needed again, since a site has checked its data against it while
+    # opening the data.
     scheme = replace(scheme, policy=None)
     session = open_session(
         scheme,
@@ -123,7 +129,8 @@ class Study:
     Attributes:
         session: The scheme with its task and plan.
         island: The steps of one site, which are compiled on first use.
-        binned: How a site counts for `auroc`, if it does, in arrays of `bin_layouts`.
+        binned: How a site counts its held-out examples in bins of scores for `auroc`,
+            or None if the scheme does not need that.
         has_exchange: Returns whether the sites exchange in a zero-based step.
         num_sites: Size of the outermost mesh axis.
         num_steps: Length of the run.
@@ -182,12 +189,16 @@ class Study:
         return replicas_agree_after(self.session.scheme, step, self._course)
 
     def follows_from_means(self, batches: Sequence[Pieces]) -> bool:
-        """Returns whether an exchange's shared results determine the common state."""
-        # What passes from site to site, as in gossip or a ring, is seen by few. A pass
-        # over the rows updates its model outside the compiled step.
+        """Returns whether a site can catch up on an exchange from its results alone.
+
+        That holds if the results that all sites get alike determine their common state.
+        """
+        # In gossip or a ring, each site gets other results. A model that learns by sums
+        # is updated outside the compiled step, which catching up would repeat.
         is_passed_on = any("collective-permute" in pieces.kinds for pieces in batches)
         is_shared = bool(batches and batches[-1].shared) and not is_passed_on
-        is_shared &= not is_masked(self.session.scheme)  # No site falls behind.
+        # Under masks, all sites take part in every round, so none has to catch up.
+        is_shared &= not is_masked(self.session.scheme)
         return is_shared and not self.session.regime.step_reads_all_rows
 
     def list_evaluated_steps(self) -> list[int]:
@@ -208,11 +219,12 @@ class Study:
         return self.island.program.init(jax.random.key(self.session.scheme.train.seed))
 
     def list_common(self, step: int) -> dict[str, tuple[str, tuple[int, ...]]]:
-        """Returns the layouts, by name, of what a site gets that rejoins at `step`.
+        """Returns the layouts, by name, of the state for a site that rejoins at `step`.
 
-        The step comes first. Where replicas agree, the exchanges alone determine these
-        arrays. What one site's data has shaped stays there: its optimizer, residuals
-        and inner exchanges.
+        The first array is the step. Where the replicas agree, the exchanges alone
+        determine these arrays. They exclude what one site's data has shaped: its
+        optimizer, its residuals of compression, and the exchanges among its own
+        devices.
         """
         program = self.island.program
         state, axis = program.abstract_state, program.plan.axes[0].name
@@ -255,15 +267,23 @@ class Study:
 
     @cached_property
     def digest(self) -> str:
-        """Identifies the scheme, with epochs as steps, and the shapes of its state."""
+        """A digest of the planned scheme, its state's shapes and any model files.
+
+        A site is admitted only if its digest equals the coordinator's.
+        """
         text = emit_scheme(self.session.scheme) + repr(self.list_common(self.num_steps))
-        text += "".join(map(str, self._course))  # Devices may round a rate differently.
+        # The steps of the exchanges count too. They may depend on the learning rate,
+        # which devices may round differently.
+        text += "".join(map(str, self._course))
         files = b"".join(self.session.model_files.values())
         return hashlib.sha256(text.encode() + files).hexdigest()
 
     @cached_property
     def start_sketch(self) -> list[float]:
-        """Two numbers that tell initial weights apart: their norm and a projection."""
+        """The norm and one projection of the initial weights, which tell them apart.
+
+        A digest would not do, because devices round the weights differently.
+        """
         squares = projection = 0.0
         for leaf in jax.tree.leaves(self.init().params):
             values = np.asarray(leaf).reshape(-1)[: 2**16].astype(np.float64)

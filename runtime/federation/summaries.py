@@ -1,6 +1,10 @@
-"""What a `SiteSummary` adds for a coordinator, and the stand-in that it plans with.
+"""Describes a site's data to the coordinator, which plans the run without any data.
 
-A served site sends no digest of a file.
+A *summary* has the shapes of a site's batches and its counts of examples and classes.
+This module adds to the `SiteSummary` of `data/sites/summaries.py` what the coordinator
+needs to build the model. From the summaries of all sites, the coordinator makes a
+*stand-in*, a dataset with the right shapes and made-up values. No summary has the
+digest of a file, with which somebody could confirm a guess of its contents.
 """
 
 import dataclasses
@@ -68,7 +72,10 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
 
 
 def mark_data(data: Dataset, salt: str) -> str:
-    """Returns a text that changes with the files, and without `salt` tells no more."""
+    """Returns a text that changes whenever a site's files do.
+
+    The text tells nothing else about them to anybody who lacks the site's `salt`.
+    """
     digests = json.dumps(sorted(data.fingerprint.digests.values()))
     return hmac.digest(salt.encode(), digests.encode(), "sha256").hex()[:16]
 
@@ -160,7 +167,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
 
 
 def _restore_template(node: Any) -> Any:
-    """Undoes JSON, which has made a list of each `Padded`."""
+    """Restores each `Padded` in a batch's structure, which JSON has made a list."""
     match node:
         case [str(values), mask] if mask == values.removesuffix("/values") + "/mask":
             return Padded(values, mask)

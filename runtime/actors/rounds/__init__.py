@@ -1,1 +1,15 @@
-"""Training in rounds, with a coordinator that evaluates the members' collectives."""
+"""Trains in rounds, with a coordinator that evaluates the members' collectives.
+
+Start reading at `protocol.py`, which defines the terms and lists the messages. A round
+has these steps:
+
+1. `coordinator.py` sends each member an instruction with the batch shards to train on.
+2. `member.py` first restores, shares, saves or evaluates its state as instructed
+   (`duties.py`, `state_transfer.py`), and then takes its local steps.
+3. The members send the operands of their collectives, and get the results. Meanwhile
+   `run_ahead.py` may begin the next round, and `stragglers.py` decides how long a
+   quorum waits for slow members.
+4. Each member reports its losses, and the coordinator starts the next round.
+
+`witnesses.py` keeps a faulty member from forging the state that a new member adopts.
+"""

@@ -133,7 +133,8 @@ class RoundMember:
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
-        # Kept in an attribute, it would form a cycle that holds the state after `run`.
+        # The engine is local, because in an attribute it would form a cycle that holds
+        # the state after `run`.
         engine = wrap_engine(self._session, _RoundEngine(self._backend, self._step))
         metrics = self._take_lead(instruction)
         ids = instruction.shard_ids
@@ -149,7 +150,9 @@ class RoundMember:
             for batch in batches:
                 try:
                     self._state, outputs = engine.step(self._state, batch)
-                except NonFiniteError:  # of the exchange, whose cause may lie earlier
+                except NonFiniteError:
+                    # The exchange has failed, but the cause may be an earlier loss,
+                    # which is then reported instead.
                     self._read_losses(metrics)
                     raise
                 metrics.append(outputs)
@@ -163,7 +166,7 @@ class RoundMember:
         self._ahead.end_round(self._state, self._instruction.group)
 
     def _sit_out(self, num_steps: int) -> None:
-        """Takes steps without gradients, for which the others would have to wait."""
+        """Takes a round's steps without gradients, so that the others need not wait."""
         batch, rank = self._duties.trial_batch, self._instruction.rank
         for _ in range(num_steps):
             pending = self._island.begin_idle_step(self._state, batch, rank)
@@ -177,7 +180,8 @@ class RoundMember:
 
     def _take_lead(self, instruction: Instruction) -> list[Outputs]:
         """Starts a round, and returns the metrics of its steps that were run ahead."""
-        # No delayed rule has a drift correction, so a lead has none to reset.
+        # Only delayed rules run ahead, and none of them has a drift correction to
+        # reset.
         if lead := self._ahead.start_round(instruction):
             self._state = lead.pending.state  # frees the state that was kept
             return [*lead.metrics, self._finish_step(lead.pending)]

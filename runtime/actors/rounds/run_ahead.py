@@ -48,10 +48,10 @@ class Lead(NamedTuple):
 
 
 class RunAhead:
-    """The work of one member beyond the round that it has been dealt.
+    """The work that one member does beyond the round that it was given.
 
     A round calls `start_round`. Each attempt at its exchange calls `start_exchange`,
-    and `work` once per batch of collectives. `end_round` follows the "done" message.
+    and `work` once per batch of collectives. `end_round` follows the Done message.
 
     Args:
         island: The member's compiled steps.
@@ -150,7 +150,8 @@ class RunAhead:
         try:
             batch = self._read_shard(forecast.shard_ids[index])
         except Exception:
-            return False  # it fails again, in its turn, if the shard is ever dealt
+            # The read fails again, and is reported, if the shard is ever assigned.
+            return False
         if lead is None:
             assert self._start is not None
             state, self._start, metrics = self._start, None, []

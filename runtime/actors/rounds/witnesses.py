@@ -1,8 +1,8 @@
 """Joins the states or models that several members report, so that none can forge one.
 
-Without a robust mean, one member's word is taken. Under a robust mean with f `faulty`
-members, 2f + 1 *witnesses* report, and each value is their median. Where the sound ones
-agree, that is their value in every bit.
+Without a robust mean, the report of a single member is trusted. Under a robust mean
+that tolerates f faulty members, 2f + 1 *witnesses* report, and each value is their
+median. Where the sound members agree, the median is their value in every bit.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,7 +27,7 @@ def take_medians(reports: Sequence[Sequence[Array]]) -> list[Array]:
 
 
 def _take_median(rows: Array) -> Array:
-    # NumPy sorts NaN to the end only in its own types, of which bfloat16 is none.
+    # NumPy sorts NaN to the end only in its own types, and bfloat16 is not one of them.
     keys = rows.astype(np.float32) if rows.dtype.kind == "V" else rows
     return np.asarray(np.sort(keys, axis=0)[len(rows) // 2], rows.dtype)
 

@@ -1,1 +1,14 @@
-"""The coordinator of a served run, or `diamondc serve`. Start with `serve.py`."""
+"""Serves a run to sites: admits them, leads their rounds, and hands out the model.
+
+Start reading at `serve_sites` in `serve.py`, which takes a run through these stages:
+
+1. `reception.py` greets each site, and gathers the descriptions of the sites' data. It
+   also checks and decodes every later message.
+2. `transport.py` connects the sites to the `RoundCoordinator` of `actors/rounds/`,
+   which leads the rounds. `backlog.py` holds the uploads of the faster sites, and
+   `mean_log.py` keeps the latest means, from which a returning site catches up.
+3. `handover.py` obtains the final model from a site, and gives it to those without it.
+
+`changes.py` decides what happens when a site returns with other data, and `growth.py`
+when the run gets more sites. `roster.py` publishes which sites are connected.
+"""

@@ -1,7 +1,9 @@
 """Keeps the pieces of a site that is ahead of its group, in little memory.
 
-Adding them up as they come would make the rounding depend on the network. Holding the
-site back would make it as late as the slowest, which defeats a quorum.
+The coordinator adds up a piece only once every site has sent it. Adding the pieces as
+they come would make the rounding depend on their order of arrival. Slowing a fast site
+down would make it as late as the slowest, and a quorum could then never go on without
+that one. So the early pieces wait, on disk if they are many.
 """
 
 import contextlib
@@ -22,7 +24,8 @@ class Backlog:
 
     def __init__(self, max_bytes: int, folder: Path | None) -> None:
         self._room, self._folder = max_bytes, folder
-        self._entries: deque[Message | int] = deque()  # or the offset in the file
+        # An entry is a message in memory, or the offset of one in the file.
+        self._entries: deque[Message | int] = deque()
         self._file: io.FileIO | None = None
 
     def append(self, message: Message) -> None:
@@ -48,11 +51,12 @@ class Backlog:
             return decode_message(file.readinto, lambda header, layouts: None)
 
     def close(self) -> None:
-        """Frees the disk."""
+        """Closes the file, which frees its space on the disk."""
         if self._file is not None:
             self._file.close()
 
     def _write(self, message: Message) -> int:
+        """Appends a message to the file, and returns its offset."""
         with self._open() as file:
             offset = file.seek(0, io.SEEK_END)
             file.writelines(encode_message(message))
@@ -61,5 +65,6 @@ class Backlog:
     def _open(self) -> io.BufferedRandom:
         if self._file is None:
             self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
-        # A lasting buffer would try a failed write again before every read.
+        # Each use gets a new buffer, because a kept one would retry a failed write
+        # before every read.
         return open(self._file.fileno(), "r+b", closefd=False)

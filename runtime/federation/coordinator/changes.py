@@ -1,8 +1,9 @@
-"""What a coordinator does when a site comes late, or returns with other data.
+"""Decides what happens when a site comes late, or returns with other data.
 
-Before the first checkpoint, all sites describe their data anew. So they do for a model
-that learns by sums, whose passes must all have the same rows. Any other run keeps the
-scaling and the levels that its weights have learned, and the site has to fit those.
+Before the first checkpoint, all sites describe their data anew, and the run starts
+again. The same happens to a model that learns by sums, since all its passes must read
+the same rows. Any other run keeps the columns' scaling and categories with which its
+weights were trained, and the site's data has to fit those.
 """
 
 from collections.abc import Iterator
@@ -19,24 +20,31 @@ ADDED, CHANGED = "was added", "has changed its data or its folder"
 
 
 class RestartError(Exception):
-    """The record was restarted. Has the cause, and the port to serve it on again."""
+    """The run must begin again with the descriptions of the sites' data.
+
+    The arguments are the cause as a phrase, and the port on which to serve again.
+    """
 
 
 def must_restart(scheme: Scheme, record: Record) -> bool:
-    """Returns whether other rows send the run back to its first step."""
+    """Returns whether a change of a site's rows sends the run back to step 0."""
     return not record.saved or find_regime(scheme.model).step_reads_all_rows
 
 
 def review_table(
     config: Table, first: list[Any], record: Record, site: int, scan: Any
 ) -> Iterator[str]:
-    """Yields warnings about a table that is not among the `first`, as phrases.
+    """Compares a site's new or changed table with the others, and yields warnings.
+
+    `scan` has the table's statistics, and `first` those of all sites when the run
+    began. Each warning is a phrase to follow "site 2".
 
     Raises:
         ValueError: If it has a new class, or a column fits no table so far.
     """
     known = {int(other): each for other, each in record.scans.items() if each}
-    # Where the first tables were not compared, this one may have trained already.
+    # An older record has shorter scans, which were never compared. This table may then
+    # have been trained on already, so a conflict is only worth a warning.
     is_stored = site in known and len(known[site]) < len(scan)
     merged = {other: each for other, each in enumerate(first) if each}
     encoded = comparison.tabulate(merged | {-1: scan})

@@ -1,4 +1,8 @@
-"""Lets a served run go on with more sites than it began with."""
+"""Lets a served run go on with more sites than it began with.
+
+A checkpoint normally resumes only under the scheme that wrote it. Here the number of
+sites may grow, and the batch with it, while all else has to stay the same.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +20,10 @@ from diamond.runtime.training.saving.run_store import WAY_OUT
 
 
 def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity.Meta:
-    """Returns `saved` with the number of sites of `scheme`, and the batch for them."""
+    """Returns a checkpoint's metadata with the sites and the batch of `scheme`.
+
+    A comparison with the current run then finds only the other differences.
+    """
     axis = scheme.mesh[0]
     if saved.get("mesh", {}).get(axis.name, axis.size) == axis.size:
         return saved
@@ -31,7 +38,9 @@ def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity
 
 
 def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
-    """Makes room in a record that has checkpoints, and still has the former scheme.
+    """Adds the new sites of `scheme` to the record of a run that has checkpoints.
+
+    The record must still have the text of the former scheme.
 
     Raises:
         SetupError: If the scheme has fewer sites, or differs in more than its batch.
@@ -56,7 +65,8 @@ def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
         record.scans.setdefault(str(site), [])
     if must_restart(scheme, record):
         record.restart()
-    elif SUMMARY in record.gathered:  # The weights have room for no more.
+    elif SUMMARY in record.gathered:
+        # The trained weights fix the number of classes, so new sites may add none.
         record.meta["classes"] = combine(record.gathered[SUMMARY])[1]
     # The scans keep the scaling as it is. Counts and shapes are gathered again.
     scans = record.gathered.get(SCAN)

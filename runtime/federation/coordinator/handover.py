@@ -1,7 +1,9 @@
-"""The end of a served run: the model comes to the coordinator, and goes to all sites.
+"""Ends a served run: the coordinator obtains the final model, and all sites get it.
 
-Sites that saved its step have it already. One that was late, away or invited since
-fetches it, also from a coordinator that is started again on the finished run.
+The coordinator has no model of its own, so it asks a site that has saved the final
+step. Under a robust mean it asks several, and takes their median. A site that was late,
+away or invited since then fetches the model from the coordinator, even from one that is
+started again on the finished run.
 """
 
 import statistics
@@ -24,8 +26,11 @@ from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.system.notes import as_warning
 
-AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
-# What a site is doing, besides the kind of the message whose answer it awaits.
+# The coordinator waits this long for sites that are not connected.
+AWAY_SECONDS = 600.0
+# The state of a connection is one of these two while the coordinator waits for the
+# site. It is one of `_OFFERS`, the kind of the site's message, while the site waits for
+# the coordinator.
 _TOLD, _UPLOADING = "told", "uploading"
 _OFFERS = protocol.HasModel.kind, protocol.SendModel.kind
 _SIZE_FIELD = {"inputs": partial(is_count, limit=MAX_INPUTS_BYTES)}
@@ -35,7 +40,7 @@ class Handover:
     """Serves the sites once training has ended.
 
     Args:
-        study: What was trained.
+        study: The planned run.
         reception: Delivers the sites' messages. Its record has the result.
         run: The coordinator's run directory.
     """
@@ -50,7 +55,8 @@ class Handover:
         self._finish = make_finish(record.result, record.find_history(self._step))
         self._states: dict[int, str] = {}  # by connection
         self._asked_at: dict[int, float] = {}
-        self._input_sizes: dict[int, int] = {}  # of the JSON that goes with the model
+        # This has the size of the JSON that goes with the model, by connection.
+        self._input_sizes: dict[int, int] = {}
         self._uploads: dict[int, tuple[Sequence[Array], bytes]] = {}  # by site
 
     def run(self, should_stop: Callable[[], bool], patience: float) -> None:
@@ -93,14 +99,15 @@ class Handover:
                 self._reception.drop(guest, protocol.describe_silence(patience))
 
     def _answer_sites(self, missing: set[int]) -> set[int]:
-        """Answers whom it can, and returns the sites that will get no model."""
+        """Answers the sites that it can, and returns those that get no model."""
         by_state: dict[str | None, list[Guest]] = {}
         for guest in self._reception.list_ready():
             by_state.setdefault(self._states.get(guest.connection), []).append(guest)
         holders, askers = (by_state.get(kind, []) for kind in _OFFERS)
         unheard = [guest for guest in holders if guest.site not in self._uploads]
         for guest in by_state.get(None, []):
-            # A late site may also have more on its way.
+            # These are allowed at any time, since a late site may still send the
+            # messages of its round first.
             guest.owed.allow(Expected(protocol.HasModel.kind, _SIZE_FIELD))
             guest.owed.allow(Expected(protocol.SendModel.kind))
             self._send(guest, self._finish)
@@ -117,7 +124,8 @@ class Handover:
             )
             unheard[0].owed.expect_one_of(upload, Expected(protocol.Decline.kind))
             self._send(unheard[0], protocol.SendModel(), _UPLOADING)
-        elif missing <= {x.site for x in askers + holders}:  # Nobody else can bring it.
+        elif missing <= {x.site for x in askers + holders}:
+            # No site that could bring the model is still away.
             for guest in holders:
                 self._dismiss(guest)
             for guest in askers:
@@ -131,11 +139,13 @@ class Handover:
         self._reception.send(guest, message)
 
     def _dismiss(self, guest: Guest) -> None:
+        """Records that a site has the model, and tells it that it may leave."""
         self._record.served = sorted({*self._record.served, guest.site})
         self._reception.save_record()
         self._send(guest, protocol.Bye())
 
     def _save_model(self, guest: Guest, model: Sequence[Array], text: bytes) -> None:
+        """Takes a site's upload, and saves the model once enough sites have sent it."""
         try:
             check_type(dict, parse_json(text))
         except (ValueError, TypeError):
@@ -148,7 +158,8 @@ class Handover:
         models, texts = zip(*self._uploads.values(), strict=True)
         self._uploads.clear()
         inputs = check_type(dict, parse_json(statistics.mode(texts)))
-        if self._reception.tokenizer:  # A site sends only one that differs from it.
+        # A site sends its tokenizer only if it differs from the coordinator's.
+        if self._reception.tokenizer:
             inputs.setdefault("tokenizer", self._reception.tokenizer)
         self._models.write_model(self._step, take_medians(models), self._step)
         self._run.write_inputs({**inputs, **self._study.session.inputs})

@@ -1,8 +1,10 @@
-"""The coordinator's latest means, from which a returning site catches up.
+"""Keeps the latest means at the coordinator, so that a returning site can catch up.
 
-A site that is READY during training gets the means that it lacks in *laps*, and is
-READY again after each. The others train on until it is one round behind, or gains on
-them no longer. `catch_up` is the site's side.
+The *means* are the results of an exchange that all sites get alike. They are usually
+compressed, and so much smaller than the training state. A site that becomes ready
+during training gets the means that it has missed in *laps*, and reports as ready after
+each. The others train on until the site is one round behind, or no longer gains on
+them. `site/catch_up.py` is the site's side, and `record.py` explains histories.
 """
 
 from collections import deque
@@ -28,14 +30,18 @@ class Position:
 
     step: int
     history: str
-    lags: list[int] = field(default_factory=list)  # in steps, before each lap
+    # This says by how many steps the site was behind before each lap.
+    lags: list[int] = field(default_factory=list)
 
 
 class MeanLog:
-    """The means of consecutive rounds, in fewer bytes than the common state has.
+    """The means of the latest consecutive rounds.
+
+    The log holds fewer bytes than the sites' common state has, because beyond that it
+    is cheaper to send the state.
 
     Args:
-        study: What is trained.
+        study: The planned run.
         note: Receives messages for the user.
     """
 
@@ -57,7 +63,8 @@ class MeanLog:
 
     def accepts(self, batches: Sequence[Pieces]) -> bool:
         """Returns whether to collect the means of an exchange."""
-        # A single plain mean saves little, and would cost a copy in every round.
+        # An uncompressed mean is nearly as large as the state, so keeping it would cost
+        # a copy in every round and save little.
         is_small = 2 * sum(count_bytes(x.shared) for x in batches) < self._capacity
         return is_small and self._study.follows_from_means(batches)
 
@@ -87,12 +94,15 @@ class MeanLog:
         return position.history == self._history or is_origin or position.step == 0
 
     def locate(self, states: Sequence[Sequence[Any]]) -> Position | None:
-        """Returns the newest of a site's `[step, history]` that can catch up."""
+        """Returns the newest of a site's states from which it can catch up, if any.
+
+        Each state is a `[step, history]`. The initial state always counts among them.
+        """
         positions = [Position(*x) for x in [*states, (0, "")] if type(x[0]) is int]
         return max(filter(self.reaches, positions), key=lambda x: x.step, default=None)
 
     def needs_lap(self, site: str, position: Position) -> bool:
-        """Returns whether the others should train on without a site that is READY."""
+        """Returns whether a ready site should take a lap while the others train."""
         missed, num_steps = self._list_missed(position), self._end - position.step
         size = format_bytes(sum(means.num_bytes for means in missed))
         if not position.lags:
@@ -100,7 +110,9 @@ class MeanLog:
                 f"site {site} catches up from step {position.step:,} by {size} of "
                 f"means, in place of a state of {format_bytes(self._capacity)}"
             )
-        # The first lap also loads and compiles. Later ones must shrink, and so end.
+        # The first lap may be slow, since the site also loads and compiles in it. Each
+        # later lap must be shorter than the one before, so that the laps come to an
+        # end.
         gains = len(position.lags) < 2 or num_steps < position.lags[-1]
         position.lags.append(num_steps)
         if len(missed) > 1 and not gains:
@@ -111,14 +123,18 @@ class MeanLog:
         return len(missed) > 1 and gains
 
     def make_lap(self, position: Position, *, reports: bool) -> list[Message]:
-        """Moves a site to the latest exchange, where it is READY if it `reports`."""
+        """Returns the messages that bring a site to the latest exchange.
+
+        This advances `position`. With `reports`, the site then says again that it is
+        ready.
+        """
         lap = Lap([position.step, position.history], self._end, self._history, reports)
         missed = self._list_missed(position)
         position.step, position.history = max(position.step, self._end), self._history
         return [lap, *missed]
 
     def explain_transfer(self, site: str) -> None:
-        """Tells the user why a returning site gets the state."""
+        """Tells the user why a returning site gets a whole state, and not the means."""
         size = format_bytes(self._capacity)
         self._note(
             f"the others wait while site {site} gets a state of {size}: {self._reason}"

@@ -1,7 +1,12 @@
 """Receives sites at the coordinator, up to the point where they are ready to train.
 
-The coordinator has no data, so it can only plan once the sites have described theirs.
-It compares their tables first. See `changes.py` for descriptions that come later.
+The coordinator has no data, so it can plan only once the sites have described theirs.
+They do so in *questions*: each site sends its own value, and waits for the answer with
+the values of all. Tables are compared before their answer goes out. `changes.py` deals
+with a description that comes after the answer has been fixed.
+
+Every later message of a site passes through here too. It is checked against what the
+site owes, decoded, and then handed to `transport.py` or `handover.py`.
 """
 
 import threading
@@ -57,14 +62,15 @@ class Guest:
     """One connection of a site.
 
     Attributes:
-        connection: Its number at the hub.
-        site: The index in its certificate.
-        owed: What it may send next.
-        awaits: SCAN or SUMMARY, while it waits for the other sites' values.
-        saved: Its `[step, history]` pairs, or None until it is ready.
+        connection: The connection's number at the hub.
+        site: The site's index, as its certificate shows it.
+        owed: The messages that the site may send next.
+        awaits: The kind of the question whose answer the site waits for, if any.
+        saved: The `[step, history]` of the site's checkpoints, or None until it is
+            ready.
         dropped_for: Why it was dropped, after which its messages are ignored.
-        warnings: What it will be told of its data, with the answers.
-        offer: Its keys for the masks of the rounds after its latest READY.
+        warnings: The warnings about the site's data, which go out with each answer.
+        offer: The site's latest public keys for the masks of the rounds.
     """
 
     connection: int
@@ -82,19 +88,22 @@ class Reception:
 
     Args:
         scheme: The scheme to serve.
-        record: Has the scheme's text, and receives the answers.
+        record: The run's record, which has the scheme's text and receives the answers.
         run_dir: Where `record` is saved.
-        plugins: Result of `digest_plugins`.
-        num_to_start: Sites with which the run may start, after a wait for the others.
+        plugins: The digest of each plugin, from `digest_plugins`.
+        num_to_start: The fewest sites with which the run may start, once it has waited
+            for the others.
         note: Receives messages for the user.
 
     Attributes:
-        hub: The listening port. The caller sets it, as the hub needs `check`.
+        hub: The listening port. The caller sets it afterwards, because a hub can only
+            be created with this object's `check`.
         listing: The files in `model_folder` that sites may fetch. The caller sets both.
         tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
         guests: The open connections, by number.
-        record: Also for those that serve the sites later, like `note`.
-        label: Returns sites' numbers with their names, which no other site is told.
+        record: The run's record, which the later stages take from here, as they do
+            `note`.
+        label: Formats sites' numbers with their names, for the coordinator's user only.
     """
 
     hub: Hub
@@ -132,15 +141,23 @@ class Reception:
     def check(
         self, connection: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
-        """The hub's `CheckFn`."""
+        """Raises `ValueError` unless a header is that of a message which its site owes.
+
+        The hub calls this on the connection's thread, before it reads the arrays.
+        """
         with self._lock:
-            if connection in self._closed:  # Its loss has overtaken this thread.
+            # The main thread has already handled the loss of this connection.
+            if connection in self._closed:
                 raise ValueError("is gone")
             guest = self.guests.setdefault(connection, Guest(connection, site))
         guest.owed.check(header, layouts)
 
     def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
-        """Returns the next loss or message from READY on, or None if there was none."""
+        """Handles the hub's next event, and returns it if it concerns a later stage.
+
+        Those are the messages of a site from SiteReady on, and the loss of a site that
+        was ready. The result is None for any other event, and after `timeout` seconds.
+        """
         self._answer_questions()
         event = self.hub.receive(timeout)
         if event is None:
@@ -150,7 +167,9 @@ class Reception:
             with self._lock:
                 self._closed.append(connection)
                 guest = self.guests.pop(connection, Guest(connection, site))
-            if guest.awaits:  # Its description must not be the standard for others.
+            # Other sites must not be compared with the description of a site that has
+            # left.
+            if guest.awaits:
                 self._values[guest.awaits].pop(site, None)
             # A site that has failed may hang up before it is dropped.
             reason = guest.dropped_for or content
@@ -174,7 +193,10 @@ class Reception:
         self.record.write(self._run_dir)
 
     def send(self, guest: Guest, message: Message) -> None:
-        """Queues a message. Tell `guest.owed` first, since the answer may be quick."""
+        """Queues a message for a site.
+
+        The caller must first update `guest.owed`, since the answer may come at once.
+        """
         self.hub.send(guest.connection, message)
 
     def drop(self, guest: Guest, reason: str) -> None:
@@ -183,7 +205,7 @@ class Reception:
         self.hub.drop(guest.connection, reason)
 
     def admit(self, guest: Guest, ready: protocol.SiteReady, study: Study) -> bool:
-        """Accepts a READY message, or drops a site that would train another model."""
+        """Returns whether a ready site would train the same model, or else drops it."""
         if ready.digest != study.digest:
             reason = (
                 "derives another model or length from the scheme than the coordinator"
@@ -205,7 +227,7 @@ class Reception:
         return [g for g in guests if g.saved is not None and not g.dropped_for]
 
     def _handle(self, guest: Guest, message: Message) -> bool:
-        """Returns whether the message was one of those that precede training."""
+        """Handles a message that precedes training, and returns False for any other."""
         match message:
             case protocol.Fail(cause):
                 raise ValueError(f"{protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
@@ -253,7 +275,11 @@ class Reception:
         self.send(guest, offer)
 
     def _take_value(self, guest: Guest, kind: str, value: Any, mark: str) -> None:
-        """Records a description, or raises `ValueError` or `RestartError`."""
+        """Checks and records a site's scan or summary, and notices changed data.
+
+        This raises `ValueError` if the site must be dropped, and `RestartError` if all
+        sites must describe their data again.
+        """
         record, site, config = self.record, guest.site, self._scheme.data
         self._check_form(kind, value)
         is_scan = kind == protocol.SCAN
@@ -283,20 +309,24 @@ class Reception:
             self.save_record()
 
     def _find_change(self, kind: str, site: int, before: Any, now: Any) -> str | None:
+        """Returns a phrase if a site is new to the run or has other data, or None."""
         is_settled = kind in self._answers or self.record.saved
         if not (is_settled and has_private_files(self._scheme)) or before is None:
             return None
         if not before:
             return changes.ADDED
-        # A stored scan lacks the last entries.
+        # A scan in an older record lacks the last entries, so only its own are
+        # compared.
         return None if before == now[: len(before)] else changes.CHANGED
 
     def _warn(self, guest: Guest, phrase: str) -> None:
+        """Warns the coordinator's user now, and the site with its next answer."""
         if (text := clean_text(f"site {guest.site} {phrase}")) not in guest.warnings:
             guest.warnings.append(text)
             self.note(as_warning(f"site {self.label(guest.site)} {clean_text(phrase)}"))
 
     def _check_form(self, kind: str, value: Any) -> None:
+        """Raises `ValueError` unless a value has the form of a scan or a summary."""
         if kind == protocol.SUMMARY:
             summaries.check_summary(value, self._scheme)
             return
@@ -306,6 +336,7 @@ class Reception:
             raise ValueError("sent malformed statistics") from error
 
     def _check_fit(self, kind: str, site: int, value: Any) -> None:
+        """Raises `ValueError` unless a site's description fits those of the others."""
         answers = self._answers.get(kind, ())
         others = {other: x for other, x in enumerate(answers) if x} or {
             other: x for other, x in self._values[kind].items() if other != site
@@ -325,7 +356,10 @@ class Reception:
             raise ValueError("has a class that the run began without: start anew")
 
     def _compare_tables(self) -> bool:
-        """Drops the sites that mean other things, and returns whether none does."""
+        """Drops the sites whose columns conflict with the others' in unit or coding.
+
+        This returns whether there was no such site. Lesser differences become warnings.
+        """
         scans = self._values[protocol.SCAN]
         grave, doubts = compare_sites(scans, self._scheme.data, self.note, self.label)
         for line in format_differences(grave, self.label):
@@ -351,6 +385,7 @@ class Reception:
             )
 
     def _answer_questions(self) -> None:
+        """Sends each waiting site its answer, as far as the answers are fixed."""
         following = [*self._questions[1:], EXPECT_READY]
         for (kind, *_), then in zip(self._questions, following, strict=True):
             if kind not in self._answers and not self._close_question(kind):
@@ -366,7 +401,11 @@ class Reception:
                     self.send(guest, answer)
 
     def _close_question(self, kind: str) -> bool:
-        """Fixes the answer once all sites have sent a value, or enough have waited."""
+        """Tries to fix the answer to a question, and returns whether it has.
+
+        An answer needs the values of all sites or, after a wait, those of
+        `num_to_start`. The value of a present site then stands in for each absent one.
+        """
         values, now = self._values[kind], time.monotonic()
         if len(values) < self.num_to_start:
             return False
@@ -387,12 +426,15 @@ class Reception:
                 del self._deadlines[kind]
                 return False
             self.record.scans = {str(s): values.get(s, []) for s in sites}
-            # The other sites have no use for a profile.
+            # The last entry of a table's scan serves only the comparison above, so the
+            # other sites do not get it.
             values = {site: scan[:3] for site, scan in values.items()}
         elif not self.record.saved:
             self.record.marks |= {str(s): "" for s in sites if s not in values}
         substitute = values[min(values)]
-        if kind == protocol.SUMMARY:  # A report must not show it as the absent site's.
+        # The counts of used and excluded rows are left out, lest a report show them as
+        # the absent site's.
+        if kind == protocol.SUMMARY:
             substitute = {key: x for key, x in substitute.items() if key != FLOW}
         self._answers[kind] = [values.get(s, substitute) for s in sites]
         if kind == protocol.SUMMARY:

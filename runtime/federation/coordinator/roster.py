@@ -1,4 +1,9 @@
-"""Follows how far each site has come, for `status` and for its invitation."""
+"""Follows which sites are connected, and which of them have agreed to the scheme.
+
+`diamondc status` reads this from a file in the run directory. It also decides the fate
+of a site's invitation: consent uses it up, while a site that fails before that returns
+it, and may try again from another directory.
+"""
 
 import contextlib
 import threading
@@ -14,26 +19,26 @@ from diamond.runtime.federation.protocol import Fail, Hello, SiteReady
 from diamond.runtime.storage.sites import write_presence
 from diamond.runtime.system.background import repeat_in_background
 
-POLL_SECONDS = 0.5  # between two looks for lost connections
+POLL_SECONDS = 0.5  # This is the time between two looks for lost connections.
 _AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, SiteReady.kind)
 
 
 class Roster:
-    """Watches the messages that a reception accepts."""
+    """Learns how far each site has come from the kinds of its accepted messages."""
 
     def __init__(
         self, reception: Reception, authority: Authority, run_dir: Path, min_sites: int
     ) -> None:
         self._reception, self._authority = reception, authority
         self._run_dir, self._min_sites = run_dir, min_sites
-        self._agreed: set[int] = set()  # connections
+        self._agreed: set[int] = set()  # the connections whose sites have agreed
         self._published: dict[int, bool] | None = None
         self._lock = threading.Lock()
 
     def check(
         self, connection: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
-        """The hub's `CheckFn`."""
+        """Calls `Reception.check`, and then notes what the message says of consent."""
         self._reception.check(connection, site, header, layouts)
         if connection in self._agreed:
             return

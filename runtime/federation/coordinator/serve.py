@@ -1,7 +1,8 @@
-"""Entry point of `diamondc serve`, the coordinator of sites that share no files.
+"""Runs `diamondc serve`, the coordinator of sites that share no files.
 
-It has no data and no checkpoint but the final model. It learns the shapes from the
-sites, plans as they do, and leads them through rounds. See docs/guides/federation.md.
+The coordinator has no data, and no checkpoint but the final model. It learns the shapes
+of the data from the sites, plans the run as they do, and leads them through its rounds.
+docs/guides/federation.md describes this for users.
 """
 
 import contextlib
@@ -67,11 +68,11 @@ class ServeOptions:
         root: Directory of the scheme, for its pretrained weights.
         run_dir: Directory for keys, logs and the final model.
         listen: `HOST:PORT` to listen on.
-        min_sites: Sites with which training starts and goes on. By default, all have to
-            start it, and a majority goes on.
+        min_sites: The fewest sites with which training starts and goes on. By default,
+            all have to be there at the start, and a majority suffices afterwards.
         timeout: Seconds of silence after which a site is lost.
         patience: Seconds after which a site that is alive but owes an answer is lost.
-        plugins: Result of `digest_plugins`.
+        plugins: The digest of each plugin, from `digest_plugins`.
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
     """
@@ -88,7 +89,10 @@ class ServeOptions:
 
 
 class _PauseError(Exception):
-    """All sites have saved, as one has to leave. Has its label, and the port."""
+    """All sites have saved, because one of them has to leave.
+
+    The arguments are that site's label, and the port on which to serve again.
+    """
 
 
 def serve_sites(
@@ -121,6 +125,7 @@ def serve_sites(
 def _serve(
     scheme: Scheme, options: ServeOptions, progress: Progress
 ) -> tuple[Study, TrainingResult]:
+    """Opens the port, and serves the run until it ends or has to be served anew."""
     num_sites = scheme.mesh[0].size
     min_sites = _choose_min_sites(scheme, options.min_sites)
     num_to_start = options.min_sites or num_sites
@@ -176,7 +181,7 @@ def _serve(
 
 
 def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
-    """Returns the fewest sites that train, of which every larger group is valid."""
+    """Returns the fewest sites that may train. Every larger group can exchange too."""
     num_sites = scheme.mesh[0].size
     if wanted is not None and wanted > num_sites:
         raise SetupError(f"--min-sites {wanted}, but the mesh has only {num_sites}")
@@ -218,7 +223,8 @@ def _open_record(
         record.scheme, record.result = text, None
         if not record.saved:
             record.gathered, record.left_out = {}, []
-    if record.left_out and scheme.train.non_finite == "stop":  # Sites would refuse.
+    # The sites would refuse rounds that skip batches under this scheme.
+    if record.left_out and scheme.train.non_finite == "stop":
         raise SetupError(f"{run.path} has skipped batches: keep `non_finite` as it was")
     if protocol.SUMMARY not in record.gathered:
         record.format = record.format if record.saved else FORMAT_VERSION
@@ -236,6 +242,7 @@ def _open_record(
 def _plan(
     scheme: Scheme, record: Record, options: ServeOptions, progress: Progress
 ) -> Study:
+    """Plans the study on a stand-in for the data that the sites have described."""
     data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
     try:
         rules = find_rules(record.format)
@@ -246,7 +253,9 @@ def _plan(
         if not record.saved:  # The sites may mend their data, and describe it again.
             replace(record, gathered={}).write(options.run_dir)
         raise
-    # Drawing the initial weights takes several times their size, which no step reuses.
+    # Drawing the initial weights takes several times their size in memory. The
+    # coordinator takes no step that would reuse it, so large blocks go back to the
+    # system.
     return_large_blocks(2**24)
     preflight(study.session, progress.note, study.num_sites)
     return study
@@ -342,7 +351,11 @@ def _train(
 
 
 def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
-    """Traces a smaller group while the sites compile, lest they wait for it later."""
+    """Traces the exchanges of a group that lacks one site.
+
+    This happens while the sites compile, so that they need not wait for it after a
+    loss.
+    """
     steps = filter(study.has_exchange, range(study.num_steps))
     for step in itertools.islice(steps, num_exchanges):
         study.island.trace_collectives(step, study.island.full_group[1:])

@@ -1,8 +1,10 @@
-"""The `Transport` of a served run, whose members are the sites that connect.
+"""Connects the sites of a served run to the `RoundCoordinator`, as its members.
 
-`RoundCoordinator` leads the rounds. On their way, this transport removes from its
-instructions what would make a site send more than it must, and adds up the sites'
-evaluations. A site that fails or sends nonsense is a lost member, and no more.
+The `RoundCoordinator` leads the rounds as it does for local processes. This `Transport`
+removes from its instructions whatever would make a site send more than the scheme calls
+for, and predicts each site's answers. In the other direction, it relays the pieces of
+the exchanges and adds up the sites' evaluations. A site that fails or sends nonsense
+counts as a lost member, and does not end the run.
 """
 
 import math
@@ -33,7 +35,8 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
-SAVE_SECONDS = 60.0  # between checkpoints, if the scheme sets no interval
+# The sites save this often if the scheme sets no interval for checkpoints.
+SAVE_SECONDS = 60.0
 
 
 @dataclass
@@ -43,24 +46,32 @@ class _Member:
     guest: Guest
     instruction: Instruction = field(default_factory=Instruction)
     history: str = ""
-    attempt: Instruction = field(default_factory=Instruction)  # or a later "regroup"
-    batches: deque[Pieces] = field(default_factory=deque)  # each awaits "results"
+    # This is `instruction`, or that of a later Regroup.
+    attempt: Instruction = field(default_factory=Instruction)
+    # These batches of collectives are still to come in this round.
+    batches: deque[Pieces] = field(default_factory=deque)
     evaluates_at: int | None = None
     has_ended: bool = False
-    has_trained: bool = False  # a whole round
-    asked_at: float = math.inf  # infinite while it owes nothing
-    position: Position | None = None  # while it catches up
-    exchange: tuple[int, list[Pieces]] = (0, [])  # the end and batches of `attempt`
-    means: list[Array] = field(default_factory=list)  # of the batches so far
+    has_trained: bool = False  # whether it has finished a round
+    # This is when it was last asked for something, or infinite while it owes nothing.
+    asked_at: float = math.inf
+    position: Position | None = None  # how far it has caught up, while it does
+    # This has the step at which `attempt` ends, and all its batches.
+    exchange: tuple[int, list[Pieces]] = (0, [])
+    # These are the means of the batches that were answered so far.
+    means: list[Array] = field(default_factory=list)
 
 
 class SiteTransport:
-    """Carries the rounds of a study. A member's id modulo the sites is its site.
+    """Carries the messages of the rounds between the sites and their coordinator.
+
+    Each connection is a member of its own, whose id modulo the number of sites is the
+    index of its site.
 
     Args:
-        study: What is trained.
+        study: The planned run.
         reception: Delivers the sites' messages, and has the record of checkpoints.
-        min_sites: Sites with which the run goes on.
+        min_sites: The fewest sites with which the run goes on.
         patience: Seconds after which a site that owes an answer is dropped.
         folder: Where the pieces of a large exchange await those of slower sites.
 
@@ -98,7 +109,11 @@ class SiteTransport:
         return time.monotonic()
 
     def find_start(self) -> tuple[int, int]:
-        """Returns the newest recorded step that enough sites have, or the newest."""
+        """Returns the `(step, clock)` at which training starts or resumes.
+
+        That is the newest recorded checkpoint that enough sites have. If there is none,
+        it is the newest recorded one, for which the run then waits.
+        """
         held = [m.guest.saved or [] for m in self._members.values()]
         recorded = self._record.saved
         entries = [
@@ -153,7 +168,9 @@ class SiteTransport:
         elif isinstance(message, rounds.Results):
             owed.expect(self._open_next_batch(member, site))
         elif isinstance(message, rounds.Rollback):
-            if site.history == self._history:  # Its means lead nowhere any longer.
+            # The logged means belong to steps that are now undone, so no site may catch
+            # up by them.
+            if site.history == self._history:
                 self._means.forget(self._study.num_steps + 1)
             self._members[member] = _Member(site.guest)
             owed.expect([EXPECT_READY])
@@ -197,7 +214,10 @@ class SiteTransport:
         return replace(message, instruction=instruction, history=self._history)
 
     def _record_means(self, member: int, site: _Member) -> None:
-        """Collects the results that are confirmed to the first member of a group."""
+        """Collects a batch's means, and logs them all after the exchange's last batch.
+
+        All sites get the same means, so this is called for the first of a group only.
+        """
         site.means += self._relay.read_means(member)
         if site.batches:
             return
@@ -205,7 +225,9 @@ class SiteTransport:
         dealt = (m.instruction for m in self._members.values() if m.guest.site in group)
         if any(given.clock + len(given.shard_ids) == end for given in dealt):
             self._means.add(end, batches, group, site.means)
-        else:  # The run goes on from a late site's state, to which no means lead.
+        else:
+            # The run goes on from the state of a late site, which cannot be derived
+            # from the logged means.
             self._means.forget(end)
 
     def _send_lap(self, site: _Member, *, reports: bool) -> None:
@@ -214,7 +236,7 @@ class SiteTransport:
             self._reception.send(site.guest, message)
 
     def _open_next_batch(self, member: int, site: _Member) -> list[Expected]:
-        """Returns the pieces that a site owes next, or else its "done"."""
+        """Returns the pieces that a site owes next, or else the end of its round."""
         if not site.batches:
             return [self._expectations.expect_done(site.attempt)]
         pieces = site.batches.popleft()
@@ -225,9 +247,13 @@ class SiteTransport:
         return [Expected(protocol.Piece.kind, {}, layouts) for layouts in pieces.sent]
 
     def _revise(self, given: Instruction, end: int | None) -> Instruction:
-        """Leaves only what the scheme calls for, in a round that ends at step `end`."""
+        """Limits an instruction to what the scheme calls for, and adds timed saves.
+
+        `end` is the step at which the round ends, or None if it has no steps.
+        """
         study = self._study
-        if given.step != self._step:  # Decide once for all sites.
+        # The clock is read once for each step, so that all sites save or none does.
+        if given.step != self._step:
             is_due = self.now() > self._save_time + SAVE_SECONDS
             has_interval = study.session.scheme.train.checkpoint is not None
             self._step, self._is_timed = given.step, is_due and not has_interval
@@ -260,6 +286,7 @@ class SiteTransport:
         return self._deliveries.popleft() if self._deliveries else None
 
     def _drop_hung_sites(self) -> None:
+        """Drops the sites that have owed an answer for longer than the patience."""
         # Heartbeats come from a thread of their own, and miss a hung device or disk.
         now = self.now()
         for site in self._members.values():
@@ -269,7 +296,11 @@ class SiteTransport:
                 self._reception.drop(site.guest, reason)
 
     def _leave_quiet_sites(self) -> None:
-        """Goes on without a site that holds up enough others, if it can catch up."""
+        """Shortens the timeout of a silent site for which enough others are waiting.
+
+        This applies only if the site can later catch up from the means, which makes its
+        loss cheap.
+        """
         training = [site for site in self._members.values() if site.history]
         awaited = [site for site in training if site.guest.owed]
         are_enough = len(training) - len(awaited) >= self._min_sites
@@ -279,7 +310,8 @@ class SiteTransport:
             if not site.has_trained:  # Its first round shows how slow its link is.
                 self._reception.hub.hurry(connection, math.inf)
             elif are_enough and is_usual and self._means.accepts(site.exchange[1]):
-                # Its work of this round would be lost, which is worth a short wait.
+                # The site's work of this round would be lost, which is worth a tenth of
+                # the round's time so far.
                 self._reception.hub.hurry(connection, (self.now() - site.asked_at) / 10)
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
@@ -350,9 +382,13 @@ class SiteTransport:
         self._deliveries.append((member, ready))
 
     def _record_checkpoint(self, site: _Member) -> bool:
-        """Returns whether the launcher has to hear of a site's checkpoint."""
+        """Records a site's checkpoint, and returns whether to log it as an event.
+
+        All sites save the same step, and only the first report of it counts.
+        """
         entry = [site.instruction.step, site.history]
-        if site.instruction.restores:  # It had this checkpoint already.
+        # The site has started from this checkpoint, so the record has it.
+        if site.instruction.restores:
             return True
         is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
         if not is_new or site.history != self._history:
@@ -364,11 +400,12 @@ class SiteTransport:
         return True
 
     def _deliver_evaluations(self, member: int) -> None:
-        """Reports the evaluations of which no site owes its sums any longer."""
+        """Reports the metrics of each evaluation for which all sums have arrived."""
         owed = {site.evaluates_at for site in self._members.values()}
         for step in sorted(self._sums.keys() - owed):
             sums = self._sums.pop(step)
-            # Too few sites roll the run back, and their figure must not decide `keep`.
+            # With too few sites the run rolls back, and their metrics must not decide
+            # which step `keep` chooses.
             if len(sums) < self._min_sites and step < self._study.num_steps:
                 continue
             by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
@@ -376,6 +413,7 @@ class SiteTransport:
             self._deliveries.append((member, Measured(step, overall, [*sites])))
 
     def _deliver_end(self, member: int) -> None:
+        """Reports the end of the run, once all sites that were told to have ended."""
         ending = [site for site in self._members.values() if site.instruction.ends_run]
         if ending and all(site.has_ended for site in ending):
             self._deliveries.append((member, End()))

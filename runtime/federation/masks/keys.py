@@ -1,9 +1,14 @@
-"""The cryptography of masked sums. docs/guides/masked_sums.md has the protocol.
+"""Derives the masks from the sites' keys, and applies them.
 
-An *offer* is a site's P-256 key, a fresh X25519 key, its terms for metrics, and the
-first's signature of the others. From the offers of all sites, each pair derives a
-secret. For each message, HKDF turns it into an AES-256-CTR stream, which the lower rank
-adds and the higher subtracts. Site 0 also gives all a common key, for `tags.py`.
+Each site makes an *offer*. It has the site's lasting P-256 public key, a fresh X25519
+public key, the site's `min_givers` (see `Masker`), and a signature of the last two by
+the first. From the offers of all sites, each pair of sites derives a secret. For each
+message, HKDF turns that secret into an AES-256-CTR stream, which the site with the
+lower index adds and the other subtracts.
+
+Site 0 also gives all sites a common key for `tags.py`. It travels as one *seal* for
+each site, an encryption that only this site can undo. docs/guides/masked_sums.md
+describes the whole protocol.
 """
 
 import base64
@@ -34,7 +39,7 @@ from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.protocol import PolicyError, refuse, require
 
 Offer = list[str]
-SEAL_WORDS = 8  # of 32 bits, for each site
+SEAL_WORDS = 8  # A site's seal has this many words of 32 bits.
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _decode_point = partial(certificates.PublicKey.from_encoded_point, ec.SECP256R1())
 _OFFER = re.compile(r"[0-9a-f]{66} [0-9a-f]{64} [0-9]{1,3} ([0-9a-f]{2}){8,72}")
@@ -59,7 +64,10 @@ def name_roster(offers: Sequence[Offer]) -> str:
 
 
 def list_met_minimums(offers: Iterable[Offer]) -> list[int]:
-    """Returns `min_givers` of each site that gives its metrics."""
+    """Returns the `min_givers` of those sites that give their metrics.
+
+    A site gives them only if at least that many sites do, itself included.
+    """
     least = [int(offer[2]) for offer in offers if int(offer[2])]
     # A site that keeps its metrics may leave too few for another.
     while least and max(least) > len(least):
@@ -72,13 +80,13 @@ class Masker:
 
     Args:
         key: The site's P-256 key, as PEM.
-        site: Its index.
+        site: The site's index.
         run: The name of the run.
         min_givers: The fewest sites with whose metrics its own may be added up, itself
             included, or 0 if it gives none.
 
     Attributes:
-        offer: What the other sites need of this one.
+        offer: The public keys and terms that the other sites need from this one.
         gives_metrics: Whether the accepted offers meet `min_givers`.
     """
 
@@ -95,6 +103,7 @@ class Masker:
         self._count = 0
 
     def _state(self, site: int, *signed: str) -> bytes:
+        """Returns the bytes that a site signs, which tie its offer to this run."""
         return json.dumps(["diamond masks", self._run, site, *signed]).encode()
 
     def accept(self, offers: Any, num_sites: int) -> str:
@@ -128,20 +137,27 @@ class Masker:
         return self._code
 
     def seal(self) -> Array:
-        """Returns the sites' common key, sealed for each, at site 0. Else zeros."""
+        """Returns the common key, sealed for each site, if this is site 0.
+
+        Every other site returns zeros, so the sum over all sites is the seals of site
+        0.
+        """
         seals = np.zeros((len(self._publics), SEAL_WORDS), np.uint32)
-        if self._site == 0:  # Its seal for itself is a secret that nobody else has.
+        # The common key is the secret that site 0 derives with itself, which nobody
+        # else can compute.
+        if self._site == 0:
             seals[:] = [self._derive_seal(site) for site in range(len(seals))]
             seals ^= self._derive_seal(0)
         return seals
 
     def unseal(self, seals: Array) -> None:
-        """Takes the common key from site 0's `seal`. A false one fails in `verify`."""
+        """Recovers the common key. A forged seal makes `verify` fail later."""
         self._common = (seals[self._site] ^ self._derive_seal(0)).tobytes()
         self._weights = draw_weights(_open_stream(self._common, self._session))
 
     def _derive_seal(self, site: int) -> Array:
-        # From the lasting keys, so that a site that returns gets the same.
+        """Returns the secret words that this site shares with `site`."""
+        # The words come from the lasting keys, so a site that returns derives the same.
         secret = self._signer.exchange(ec.ECDH(), self._publics[site])
         stream = _open_stream(secret, digest("diamond seal", self._run, self._code))
         return np.frombuffer(stream(4 * SEAL_WORDS), "<u4")
@@ -155,7 +171,8 @@ class Masker:
         assert self._shared
         self._count += 1
         self._info = digest(self._session, self._count, context)
-        masked = [_carry(np.array(x)) for x in arrays]  # A tag needs their signs.
+        # The tag depends on the numbers' signs, which only carried limbs show.
+        masked = [_carry(np.array(x)) for x in arrays]
         masked.append(self._make_tag(masked, adds_pad=self._site == 0))
         for peer, secret in self._shared.items():
             stream = _open_stream(secret, self._info)
@@ -164,7 +181,8 @@ class Masker:
                 noise = np.frombuffer(stream(x.nbytes), x.dtype.newbyteorder("<"))
                 noise = noise & LIMB_MASK if x.dtype == np.int32 else noise
                 combine(x, noise.reshape(x.shape), out=x)
-        # Without its carries, a limb would show more than its 24 uniform bits.
+        # A limb that kept its overflow would reveal more than its 24 uniformly random
+        # bits.
         return [*map(_carry, masked)]
 
     def verify(self, totals: Sequence[Array]) -> list[Array]:
@@ -190,13 +208,16 @@ class Masker:
 
 def _open_stream(secret: bytes, info: str) -> Stream:
     key = HKDF(hashes.SHA256(), 32, salt=None, info=info.encode()).derive(secret)
-    # A key has one message, so the nonce may be constant.
+    # Each key is used for one message only, so the nonce may be constant.
     cipher = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
     return lambda size: cipher.update(bytes(size))
 
 
 def _carry(x: Array) -> Array:
-    """Returns limbs in their one form, and other arrays as they are."""
+    """Moves the overflow of each limb into the next, and leaves other arrays alone.
+
+    Equal numbers then have equal limbs.
+    """
     if x.dtype != np.int32:
         return x
     if x.size == x.shape[-1]:  # For one number, NumPy's calls would take far longer.

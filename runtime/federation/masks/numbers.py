@@ -1,4 +1,10 @@
-"""Losses, metrics and moments as the limbs that are masked; see `payloads/limbs.py`."""
+"""Encodes losses, metrics and moments as wide integers, which can be masked.
+
+Masks cancel only in exact arithmetic. A number is therefore rounded to a multiple of
+`UNIT`, and that integer is split into *limbs* of 24 bits. Each limb is stored in 32
+bits, so the limbs of many sites add up without overflow.
+`compiler/exchange/payloads/limbs.py` does the same for the exchanges.
+"""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -9,7 +15,8 @@ from diamond.compiler.exchange.payloads.limbs import LIMB_BITS, LIMB_MASK, carry
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.failures import RunError
 
-# Room for the square of any fp32 value, in units that keep that of a mean exact.
+# The range has room for the square of any fp32 value, and the unit is fine enough to
+# keep the square of a mean exact.
 NUM_LIMBS, UNIT, LIMIT = 24, Fraction(1, 2**256), 2**310
 
 
@@ -35,7 +42,10 @@ def decode_numbers(total: Array) -> list[Fraction]:
 
 
 def split_limbs(integers: Sequence[int], num_limbs: int) -> Array:
-    """Returns `int32[len(integers), num_limbs]`, which wraps around."""
+    """Returns the limbs of integers, as `int32[len(integers), num_limbs]`.
+
+    A negative integer wraps around, as in two's complement.
+    """
     shifts = range(0, LIMB_BITS * num_limbs, LIMB_BITS)
     limbs = [[(x >> shift) & LIMB_MASK for shift in shifts] for x in integers]
     return np.array(limbs, np.int32).reshape(-1, num_limbs)

@@ -1,8 +1,10 @@
-"""A site's masks: the links through which it describes its data, and trains.
+"""Masks what a site sends, while it describes its data and while it trains.
 
 The masks of a message depend on all that the coordinator has told the site: the scheme,
-the other sites' descriptions, the batches, and the *transcript* of all earlier sums. A
-coordinator that treats one site differently, to isolate its values, gets only noise.
+the other sites' descriptions, the batches, and the totals of all earlier sums. A
+running digest of the batches and totals is called the *transcript*. A coordinator that
+treats one site differently, to isolate its values, gets only noise, because that site's
+masks no longer cancel.
 """
 
 import hashlib
@@ -48,9 +50,11 @@ from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
 from diamond.runtime.tables.sites import moments
 from diamond.runtime.tables.wildcards import select_columns
 
-_SUM = ("all-reduce", False, ())  # A plain sum, as it stands in `Contribute.ops`.
+# This is a plain sum, as it stands in `Contribute.ops`.
+_SUM = ("all-reduce", False, ())
 _INTEGERS = ("int32", "uint8", "uint16", "uint32")
-# Each would move one site's state, or let a site go on from another than the rest.
+# Each of these duties would reveal one site's state, or let a site go on from another
+# state than the rest.
 _REFUSED_DUTIES = ("sends_replica", "sends_state", "receives_state", "catches_up")
 _TOO_FEW = "these metrics stay here: fewer sites give theirs than the policy's `sites`"
 
@@ -60,15 +64,17 @@ class SiteMasks:
     """What a site's masks keep from one connection to the next.
 
     Attributes:
-        identity: Has the site's key.
-        scheme: What it has agreed to.
+        identity: The site's index and its lasting key.
+        scheme: The scheme that the site has agreed to.
         run: The coordinator's name for the run.
-        run_dir: Has `file`, with the agreed code and the transcripts.
-        policies: The site's own, whose `roster` saves the question.
+        run_dir: The site's run directory. It stores `file`, which has the transcripts
+            and the agreed code of the sites' keys.
+        policies: The site's own policies. If one states the code in `roster`, the user
+            is not asked to confirm it.
         agree: Shows a text, and returns once the site has agreed to it.
         note: Receives messages for the user.
         told: A digest of all the answers about the sites' data.
-        seals: The common key, once the sites have described their data.
+        seals: The sealed common key, once the sites have described their data.
     """
 
     identity: Identity
@@ -92,7 +98,11 @@ class SiteMasks:
         return Masker(self.identity.key, self.identity.site, self.run, least)
 
     def accept(self, masker: Masker, offers: Any) -> None:
-        """Gives a masker the offers, or raises unless they are of the agreed sites."""
+        """Gives a masker the sites' offers, and checks that their keys are the agreed.
+
+        The first time, the user is asked to confirm the keys' code, unless a policy
+        states it. Later, any other code raises `PolicyError`.
+        """
         num_sites = self.scheme.mesh[0].size
         code = masker.accept(offers, num_sites)
         stated = self.scheme.policy and self.scheme.policy.roster
@@ -117,7 +127,11 @@ class SiteMasks:
 
 
 class DescribingLink:
-    """A `Link` for SCAN and SUMMARY, which adds `totals.QUESTIONS` between the two."""
+    """A `Link` through which a site describes its data under masks.
+
+    It removes the statistics from the site's scan and summary. Between the two, it asks
+    the questions of `totals.py`, by which the sites learn only the statistics' totals.
+    """
 
     def __init__(self, link: Link, masks: SiteMasks) -> None:
         self._link, self._masks, self._site = link, masks, masks.identity.site
@@ -138,7 +152,7 @@ class DescribingLink:
         self._link.send(replace(message, value=value))
 
     def receive(self) -> Message:
-        """Returns the answer, in which the first scan has the totals of all."""
+        """Returns the answer, in which the first scan has the totals of all sites."""
         answer = self._record(receive_answer(self._link))
         try:
             if self._is_table_scan():
@@ -159,7 +173,11 @@ class DescribingLink:
         return answer
 
     def _check_count(self, counts: Any) -> None:
-        """A coordinator that made up the counts could give one site all the weight."""
+        """Raises `PolicyError` if the weighted mean would use a false count of rows.
+
+        A coordinator that made up the counts could give one site all the weight, and
+        then read that site's update from the mean.
+        """
         phases = list_phases(find_outer_replicas(self._masks.scheme).centralization)
         is_weighted = any(
             isinstance(x.value, AllReduce) and x.value.weights == "examples"
@@ -173,6 +191,7 @@ class DescribingLink:
             )
 
     def _pool(self, scans: Sequence[Any]) -> list[Any]:
+        """Adds up the moments of all sites' tables, and puts them into the scans."""
         for scan in scans:
             check_scan(scan)
         own, layout = self._asked.value, to_scan(scans[0]).layout
@@ -192,7 +211,7 @@ class DescribingLink:
         return moments.put_totals(scans, totals)
 
     def _add_up(self, sums: Sequence[Fraction]) -> list[Fraction]:
-        """Agrees on the roster, and returns the totals of `sums` over its sites."""
+        """Agrees on the sites' keys, and returns the sites' totals of `sums`."""
         masks, masker = self._masks, self._masks.make_masker()
         offers = self._ask(protocol.RosterKeys(masker.offer)).values
         masks.accept(masker, offers)
@@ -202,7 +221,8 @@ class DescribingLink:
         masks.seals = seals.reshape(-1, SEAL_WORDS)
         masker.unseal(masks.seals)
         arrays = masker.mask([encode_numbers(sums, "a moment")], masks.told)
-        # A site that returns finds its earlier offer, and gets the earlier totals.
+        # A site that returns finds its earlier offer in the answer. The totals are
+        # fixed by then, so it sends only zeros to get them.
         if offers[self._site] != masker.offer:
             arrays = [np.zeros_like(x) for x in arrays]
         total = self._ask_total(protocol.Moments, arrays).astype(np.int32)
@@ -212,6 +232,7 @@ class DescribingLink:
     def _ask_total(
         self, cls: type[protocol.Question], arrays: Sequence[Array]
     ) -> Array:
+        """Sends arrays as a question of the class `cls`, and returns their total."""
         words = np.concatenate(arrays, axis=None).astype("<u4")
         values = self._record(self._ask(cls(words.tobytes().hex()))).values
         try:
@@ -239,8 +260,10 @@ class MaskedLink:
         if isinstance(data, SiteDataset):
             self._holds_out = data.counts[site].num_held_out > 0
         self._masker = masks.make_masker()
-        self._transcript: str | None = None  # until the first instruction after READY
-        self._saved_transcript = ""  # that of the state with which the round began
+        # The transcript is None from SiteReady until the first instruction.
+        self._transcript: str | None = None
+        # This is the transcript of the state with which the round began.
+        self._saved_transcript = ""
         self._awaits_results = False
 
     def send(self, message: Message) -> None:
@@ -291,7 +314,8 @@ class MaskedLink:
         if isinstance(message, rounds.Results) and self._awaits_results:
             results = self._masker.verify(message.arrays)
             self._awaits_results = False
-            # Sites may differ in their devices, but their integers are the same.
+            # The totals are integers, so their digests are equal even if the sites'
+            # devices differ.
             hashed = [hashlib.sha256(x.tobytes()).hexdigest() for x in results]
             self._transcript = digest(self._transcript, hashed)
             return rounds.Results(results)
@@ -313,20 +337,27 @@ class MaskedLink:
             self._masker.unseal(self._masks.seals)
             self._transcript = self._find_transcript(step)
         self._saved_transcript = self._transcript
-        # The batches count too: replaying a round with one site's changed isolates it.
+        # The batches enter the transcript too. Otherwise the coordinator could repeat a
+        # round with another batch at one site, and learn of that site from the
+        # difference.
         self._transcript = digest(self._transcript, step, [x // num_sites for x in ids])
 
     def _name_checkpoints(self) -> dict[int, str]:
         return {step: f"{step} {x}" for step, x in self._models.list_histories()}
 
     def _find_transcript(self, step: int) -> str:
-        """Equal names do not make checkpoints equal, but equal transcripts do."""
+        """Returns the transcript with which the checkpoint of `step` was saved.
+
+        The coordinator chooses the names of checkpoints, so equal names do not prove
+        that the sites resume from equal states. Equal transcripts do.
+        """
         name = self._name_checkpoints().get(step)
         transcripts = self._masks.file.transcripts
         require(name in transcripts or not step, f"the state of step {step:,}")
         return transcripts[name] if name and step else ""
 
     def _keep_transcript(self, step: int) -> None:
+        """Stores a new checkpoint's transcript, and drops those of deleted ones."""
         file, names = self._masks.file, self._name_checkpoints()
         known = file.transcripts | {names[step]: self._saved_transcript}
         file.transcripts = {

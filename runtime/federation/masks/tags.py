@@ -1,11 +1,13 @@
-"""Tags that add up as the values do, by which the sites check a total.
+"""Computes tags that add up as the values do, by which the sites verify a total.
 
-    tag_i = sum_j r_j x_ij, plus a pad at site 0
+The tag of site i, whose values are x_ij, is:
 
-The weights r and the pad come from a key that all sites have, and the coordinator
-lacks. No true sum overflows, so the tag of the total is the total of the tags. To add
-d to a total unnoticed, one has to guess sum_j r_j d_j, with a chance of 2^-63. The pad
-is new for each message, and hides what a tag would tell of r.
+    tag_i = sum_j r_j x_ij, plus a random pad at site 0
+
+The weights r and the pad come from a key that all sites have and the coordinator lacks.
+No true sum overflows, so the tag of the total is the total of the tags. To add d to a
+total unnoticed, the coordinator has to guess sum_j r_j d_j, with a chance of 2^-63. The
+pad is new for each message, and hides what a tag would reveal about r.
 
 References: M. Wegman, L. Carter, New Hash Functions and Their Use in Authentication and
 Set Equality, 1981.
@@ -20,19 +22,28 @@ from diamond.runtime.federation.masks.numbers import NUM_LIMBS, join_limbs
 
 # The widest number times its weight must not wrap around.
 TAG_LIMBS = NUM_LIMBS + 8
-CHUNK = 2**13  # So many products of 16 and 32 bits add up exactly in 64.
-Stream = Callable[[int], bytes]  # returns its next bytes
+# This many products of a 16-bit and a 32-bit number add up exactly in 64 bits.
+CHUNK = 2**13
+Stream = Callable[[int], bytes]  # A stream returns its next random bytes.
 
 
 def draw_weights(stream: Stream) -> Array:
-    """Returns four rows of 16 bits, with which every chunk is summed."""
+    """Returns four rows of random 16-bit weights, each as long as a chunk.
+
+    `compute_tag` reduces each chunk to four weighted sums, and multiplies each of these
+    by a fresh 64-bit number.
+    """
     return np.frombuffer(stream(8 * CHUNK), "<u2").reshape(4, CHUNK).astype(np.int64)
 
 
 def compute_tag(
     arrays: Sequence[Array], weights: Array, stream: Stream, *, adds_pad: bool
 ) -> int:
-    """Returns the tag of limbs, and of unsigned arrays that hold signed codes."""
+    """Returns the tag of `arrays`.
+
+    An `int32` array holds limbs in its last dim. An unsigned array holds signed
+    integers in two's complement.
+    """
     tag = int.from_bytes(stream(3 * TAG_LIMBS)) * adds_pad
     for x in arrays:
         width = x.shape[-1] if x.dtype == np.int32 else 1

@@ -1,4 +1,9 @@
-"""What a coordinator does with the keys and masked moments that precede training."""
+"""Checks and answers the questions of a masked run that precede its training.
+
+The coordinator passes the sites' public keys on as they are. It adds up the seals of
+the common key, and the masked moments from which tables are scaled. Both travel as
+32-bit words in hex digits. `DescribingLink` in `site.py` is the site's side.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,4 +1,9 @@
-"""The coordinator's rounds under masks: all sites or none, and only their totals."""
+"""Leads the rounds of a masked run, in which the coordinator sees only totals.
+
+Masks cancel only in a sum over all sites. Every site therefore takes part in every
+round, and all resume from a checkpoint that each of them has. Losses and metrics arrive
+masked too, and are decoded once the last site has sent its share.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -23,10 +28,10 @@ from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 
 class MaskedExpectations(RoundExpectations):
-    """The messages of a round as `MaskedLink` sends them."""
+    """Predicts the messages of a round as `MaskedLink` sends them."""
 
     def list_reports(self, instruction: Instruction) -> list[Expected]:
-        """Returns the same, with the sums of metrics as an array."""
+        """Returns a site's reports, with the sums of metrics as a masked array."""
         reports = super().list_reports(instruction)
         size = len(self._study.sum_names)
         return [
@@ -35,10 +40,11 @@ class MaskedExpectations(RoundExpectations):
         ]
 
     def expect_done(self, instruction: Instruction) -> Expected:
-        """Returns the same, with the loss as an array."""
+        """Returns the message that ends a round, with the loss as a masked array."""
         return _move_to_array(super().expect_done(instruction), "loss", 1)
 
     def _trace(self, step: int, group: tuple[int, ...]) -> list[list[Contribution]]:
+        """Returns a step's batches of collectives, each with the sum of the tags."""
         tag = Contribution("all-reduce", np.zeros((1, TAG_LIMBS), np.int32))
         return [[*batch, tag] for batch in super()._trace(step, group)]
 
@@ -55,7 +61,7 @@ class MaskedTransport(SiteTransport):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._expectations = MaskedExpectations(self._study)
-        self._reports: dict[int, list[MaskedSums]] = {}  # of evaluations, by step
+        self._reports: dict[int, list[MaskedSums]] = {}  # the sites' sums, by step
         self._dones: list[MaskedDone] = []
         self._losses: list[float] = []
         self._gets_metrics = True
@@ -71,12 +77,13 @@ class MaskedTransport(SiteTransport):
         return max(steps, default=0), max(steps, default=0)
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
-        """Also forgets the reports under the earlier keys."""
+        """Begins a new history, and forgets the reports that have the former masks."""
         self._reports, self._dones, self._losses = {}, [], []
         self._warn_of_withheld_metrics()
         return super().find_holders(ready, step)
 
     def _warn_of_withheld_metrics(self) -> None:
+        """Warns if `keep` or `stop` cannot work, because no site gives its metrics."""
         session = self._study.session
         offers = [m.guest.offer for m in self._members.values()]
         had_metrics = self._gets_metrics
@@ -95,10 +102,11 @@ class MaskedTransport(SiteTransport):
                 self._note(warning)
 
     def can_catch_up(self, member: int) -> bool:
-        """No site ever lags behind."""
+        """Returns False, since no round takes place without every site."""
         return False
 
     def _instruct(self, member: int, site: _Member, message: Instruct) -> Instruct:
+        """Adds the keys of all sites to the first instruction of a history."""
         message = super()._instruct(member, site, message)
         if not site.instruction.restores:
             return message
@@ -115,6 +123,7 @@ class MaskedTransport(SiteTransport):
             super()._translate(member, guest, message)
 
     def _add_done(self, member: int, message: MaskedDone) -> None:
+        """Passes the end of a site's round on, with the mean loss of all sites."""
         site, losses = self._members[member], self._losses
         site.asked_at = float("inf")
         self._dones.append(message)
@@ -123,10 +132,13 @@ class MaskedTransport(SiteTransport):
             mean = float(total / len(self._dones))
             losses += [mean] * len(site.instruction.shard_ids)
             self._dones, self._losses = [], []
-        # All sites share the list, which is read only once the last has filled it.
+        # The mean is known only after the last site. All messages of the round
+        # therefore share one list, which the `RoundCoordinator` reads once it has them
+        # all.
         self._deliveries.append((member, Done(losses, message.converged)))
 
     def _add_report(self, member: int, message: MaskedSums) -> None:
+        """Keeps a site's masked sums, and reports the metrics once all have come."""
         study, step = self._study, message.step
         reports = self._reports.setdefault(step, [])
         reports.append(message)

@@ -1,1 +1,18 @@
-"""Connections between sites and their coordinator: gRPC streams under mutual TLS."""
+"""Connects sites to their coordinator by gRPC streams under mutual TLS.
+
+Only the coordinator opens a port, and sites dial out to it. This folder carries
+messages without knowing what they mean. Start reading at `hub.py`, the coordinator's
+end, and at `site.py`, a site's end. A connection comes about in these steps:
+
+1. `authority.py` creates the run's keys, and issues an invitation (`invitation.py`).
+2. The site *enrols*: it shows the invitation's secret, and gets a certificate for a key
+   of its own (`certificates.py`).
+3. The site dials with that certificate, perhaps through a proxy (`addresses.py`). If
+   that fails, `causes.py` says why, with one of the errors in `errors.py`.
+4. Both ends run a `Stream` (`stream.py`), which cuts messages into frames and notices
+   when the other end falls silent.
+
+`rpc.py` has the settings of gRPC, and `limits.py` bounds what a peer may demand.
+`traffic.py` estimates the bytes on the network, and `extra.py` checks that the optional
+libraries are installed.
+"""

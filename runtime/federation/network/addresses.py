@@ -1,4 +1,8 @@
-"""Addresses of the form `HOST:PORT`: to listen on, to dial, and the proxy between."""
+"""Parses addresses of the form `HOST:PORT`, and finds the way to them.
+
+The coordinator learns here on which local addresses it can listen. A site learns
+whether the variables `https_proxy` and `no_proxy` send it through a proxy.
+"""
 
 import base64
 import contextlib
@@ -29,7 +33,7 @@ class Address(NamedTuple):
     @property
     def ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         """The host as an IP address, or None for a name."""
-        with contextlib.suppress(OSError):  # Also reads short forms, such as `0`.
+        with contextlib.suppress(OSError):  # This also reads short forms, such as `0`.
             return ipaddress.IPv4Address(socket.inet_aton(self.host))
         return ipaddress.IPv6Address(self.host) if ":" in self.host else None
 
@@ -122,7 +126,8 @@ def find_proxy(target: Address) -> Proxy | None:
     """
     proxies = urllib.request.getproxies_environment()
     url = proxies.get("https")
-    # A proxy would take a tunnel's end on this machine for its own loopback.
+    # A loopback address, such as the end of a tunnel, is dialled directly, because a
+    # proxy would take it for its own machine.
     if not url or target.is_loopback or _is_exempt(target, proxies.get("no", "")):
         return None
     with contextlib.suppress(ValueError):

@@ -55,17 +55,20 @@ class NotServedError(SetupError):
 
 @dataclass(slots=True)
 class _Site:
-    """A site's entry, in which "" stands for none."""
+    """A site's entry in the list. An empty string stands for a value that it lacks."""
 
     invited: str = ""  # the digest of the secret of its unused invitation
-    used: str = ""  # that of the invitation which gave it `certificate`
+    used: str = ""  # the digest of the invitation that gave it `certificate`
     certificate: str = ""
-    expires: int = 0  # when the latest invitation does, in seconds since 1970
-    use: str = "spent"  # of `used`; see `mark_invitation`
+    # This is when the latest invitation expires, in seconds since 1970, or 0 for never.
+    expires: int = 0
+    use: str = "spent"  # the state of `used`; see `mark_invitation`
 
 
 @dataclass(slots=True)
 class _List:
+    """The contents of `sites.json`."""
+
     name: str
     num_sites: int
     address: str
@@ -159,8 +162,9 @@ class Authority:
     ) -> str:
         """Returns a new invitation, which replaces the site's unused one.
 
-        The site's present certificate stays valid until the invitation is used, which
-        must be before any time `expires`. Without `name`, the site keeps its own.
+        The site's present certificate stays valid until the invitation is used. If
+        `expires` is not 0, the invitation must be used before that time, in seconds
+        since 1970. Without `name`, the site keeps the name that it has.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         with self._editing() as listing:
@@ -187,8 +191,9 @@ class Authority:
     def mark_invitation(self, site: int, use: str) -> None:
         """Records what has become of the invitation that a site has enrolled with.
 
-        It is "held" by the site's key, until it is "spent" for good by consent. A site
-        that leaves before that has "returned" it, and another key may take it.
+        The invitation is "held" while only the site's key may use it. It is "spent" for
+        good once the site has agreed to the scheme. It is "returned" if the site fails
+        before that, and another key may then enrol with it.
         """
         with self._editing() as listing:
             if (entry := listing.sites.get(site)) and entry.use != "spent":
@@ -213,7 +218,8 @@ class Authority:
         """
         try:
             key = certificates.read_public_key(request)
-        except Exception:  # cryptography has many classes for a foreign certificate
+        except Exception:
+            # The library raises errors of many classes for a malformed certificate.
             raise RefusedError("the site's key is not on the curve P-256") from None
         digest, problem = _digest(secret), "has been replaced or revoked"
         with self._editing() as listing:
@@ -257,6 +263,7 @@ class Authority:
 
     @contextlib.contextmanager
     def _reading(self, name: str) -> Iterator[None]:
+        """Turns an error in reading the file `name` into a `SetupError`."""
         try:
             with wrap_os_errors(f"{self._folder / name} cannot be read"):
                 yield

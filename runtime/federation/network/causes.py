@@ -21,7 +21,7 @@ _CERTIFICATE = "certificate_verify_failed|bad_signature|peer name|hostname verif
 _NAME = "errors resolving|(dns|name) resolution|address lookup|getaddrinfo"
 _TIMEOUT = "timed out|timeout|deadline exceeded"
 _NO_ROUTE = "unreachable|no route"
-# A pattern in gRPC's text, and what it means. The first match counts.
+# Each entry has a pattern in gRPC's text, and what it means. The first match counts.
 _DIRECT_CAUSES = (
     (
         _NAME,
@@ -112,7 +112,11 @@ def explain_failure(
 
 
 def _advise_on_login(address: Address, proxy: Proxy) -> str:
-    """Asks the proxy, without a password, which logins it takes. gRPC hides that."""
+    """Returns advice for a site whose proxy demands a login.
+
+    gRPC hides which methods of login the proxy offers, so this asks the proxy itself,
+    without a password.
+    """
     offers = ""
     probe = http.client.HTTPConnection(*proxy.address, timeout=PROBE_SECONDS)
     with (

@@ -28,7 +28,7 @@ PublicKey = ec.EllipticCurvePublicKey
 
 KEYS_FOLDER = "sites"  # in a run directory
 AUTHORITY, ENROLMENT = "Diamond authority", "Diamond enrolment"
-# The name that TLS verifies, whatever the address. It is never looked up.
+# TLS verifies this name, whatever the coordinator's address is. It is never looked up.
 COORDINATOR = "coordinator.diamond.invalid"
 _CURVE = ec.SECP256R1()
 _PEM = serialization.Encoding.PEM
@@ -44,7 +44,7 @@ def generate_key() -> PrivateKey:
 
 def derive_key(seed: bytes) -> PrivateKey:
     """Returns the key that a random seed stands for."""
-    # 255 bits, since the scalar must be below the curve's order.
+    # The scalar gets 255 bits, since it must be below the curve's order.
     scalar = int.from_bytes(hmac.digest(seed, b"key", "sha256")) >> 1
     return ec.derive_private_key(scalar + 1, _CURVE)
 
@@ -64,7 +64,10 @@ def decode_key(pem: bytes) -> PrivateKey:
 
 
 def to_fingerprint(key: PublicKey) -> bytes:
-    """Returns a public key in 33 bytes, hardly more than a digest of it would take."""
+    """Returns a public key in its compressed form of 33 bytes.
+
+    A digest would hardly be shorter, and a site could not build a root from it.
+    """
     compressed = serialization.PublicFormat.CompressedPoint
     return key.public_bytes(serialization.Encoding.X962, compressed)
 

@@ -1,4 +1,7 @@
-"""The two ways in which a connection fails, and the texts that a peer gives for it."""
+"""Declares the two ways in which a connection fails, and cleans a peer's texts.
+
+A site dials again after an `UnreachableError`, and gives up after a `RefusedError`.
+"""
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.runtime.failures import SetupError

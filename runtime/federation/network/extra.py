@@ -1,4 +1,4 @@
-"""The check for the libraries that the rest of this package imports."""
+"""Checks that the optional libraries which this folder imports are installed."""
 
 from importlib.util import find_spec
 

@@ -1,4 +1,9 @@
-"""The coordinator's end: the one open port, and a stream for each admitted site."""
+"""Opens the coordinator's one port, and keeps a stream for each admitted site.
+
+gRPC serves each call on a thread of its own. Those threads put the sites' messages and
+the losses of their connections into one queue, which the coordinator reads with
+`Hub.receive`. A site is known by its certificate, and is dropped when that is revoked.
+"""
 
 import contextlib
 import functools
@@ -24,11 +29,11 @@ from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.stream import ClosedError, Stream
 from diamond.runtime.system.background import repeat_in_background
 
-# Takes the connection, its site, and a message's header and layouts.
+# A check takes the connection, its site, and a message's header and layouts.
 CheckFn = Callable[[int, int, dict[str, Any], Layouts], None]
 
-REVOCATION_SECONDS = 1.0  # between two looks at the list of sites
-HANDSHAKE_SECONDS = 30  # also how long a connection without a call stays open
+REVOCATION_SECONDS = 1.0  # The list of sites is read again after this time.
+HANDSHAKE_SECONDS = 30  # A connection without a call is closed after this time too.
 SPARE_CALLS = 16
 
 
@@ -111,7 +116,8 @@ class Hub:
             [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)],
             options=[
                 *rpc.list_options(timeout, num_sites),
-                ("grpc.so_reuseport", 0),  # or two coordinators would share a port
+                # Otherwise two coordinators could share a port.
+                ("grpc.so_reuseport", 0),
                 ("grpc.max_concurrent_streams", 1),
                 ("grpc.max_allowed_incoming_connections", max_sockets),
                 ("grpc.server_handshake_timeout_ms", 1000 * HANDSHAKE_SECONDS),
@@ -181,7 +187,7 @@ class Hub:
         """Ends a connection, and discards its unsent and unread messages.
 
         Args:
-            connection: Its next event is its loss.
+            connection: The connection's number. Its next event is its loss.
             reason: A phrase to follow "site 2". The site raises it as `RefusedError`.
         """
         if found := self._connections.get(connection):
@@ -189,11 +195,15 @@ class Hub:
             found.stream.end(RefusedError(reason))
 
     def hurry(self, connection: int, patience: float) -> None:
-        """Calls `Stream.hurry`. A site that is lost in this way dials again."""
+        """Shortens a connection's timeout; see `Stream.hurry`.
+
+        A site that is lost in this way dials again.
+        """
         if found := self._connections.get(connection):
             found.stream.hurry(patience)
 
     def _bind(self, listen: str) -> int:
+        """Listens on every local address of `listen`, and returns the port."""
         address = parse_address(listen)
         key, certificate, roots = self._authority.make_server_credentials()
         credentials = grpc.ssl_server_credentials(
@@ -273,6 +283,7 @@ class Hub:
     def _check_message(
         self, number: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
+        """Calls the owner's check, and makes any error a reason to drop the site."""
         try:
             self._check(number, site, header, layouts)
         except ValueError:
@@ -317,13 +328,15 @@ class Hub:
         except RefusedError as error:
             reason = str(error)
             abort(grpc.StatusCode.PERMISSION_DENIED, reason, reason.partition(";")[0])
-        except SetupError as error:  # Its text has our paths, so it stays here.
+        except SetupError as error:
+            # The error's text has the coordinator's paths, so the site does not get it.
             abort(grpc.StatusCode.ABORTED, "its list of sites is unusable", str(error))
         except ClosedError:
             abort(grpc.StatusCode.ABORTED, "it is shutting down")
 
     def _drop_revoked(self) -> None:
-        # In this order, so that no connection is newer than the list.
+        # The connections are copied before the list is read. Otherwise a site that has
+        # just enrolled would seem to be revoked.
         with self._lock:
             connections = dict(self._connections)
         admitted = self._authority.list_admitted()

@@ -1,12 +1,14 @@
-"""An invitation: one word with all that a site needs to find and trust a coordinator.
+"""Writes and reads invitations, with which a site finds and trusts its coordinator.
 
-diamond1_ or diamond2_ and, in base 32, which survives case and needs no quoting:
-33 bytes   the fingerprint: the coordinator's public key, compressed
-16 bytes   the seed of the run's enrolment key (see `certificates.py`)
-16 bytes   the secret that admits one site, once
-text       the site's index, the address and the scheme's name, with spaces between,
-           and on a second line any name of the site, which version 1 lacks
-4 bytes    a CRC-32, to notice a word that was cut or mistyped
+An invitation is a single word. It begins with `diamond1_` or `diamond2_`, and goes on
+in base 32, which survives a change of case and needs no quoting. It encodes:
+
+    33 bytes   the fingerprint: the coordinator's public key, compressed
+    16 bytes   the seed of the run's enrolment key (see `certificates.py`)
+    16 bytes   the secret that admits one site, once
+    text       the site's index, the address and the scheme's name, with spaces
+               between, and in version 2 the site's name on a second line
+    4 bytes    a CRC-32, to notice a word that was cut or mistyped
 """
 
 import base64
@@ -56,7 +58,8 @@ def format_invitation(invitation: Invitation) -> str:
     data = invitation.fingerprint + invitation.enrolment_seed + invitation.secret
     data += f"{text}\n{invitation.site_name}".rstrip().encode()
     data += zlib.crc32(data).to_bytes(4)
-    version = 2 if invitation.site_name else 1  # Scripts look for `diamond1_`.
+    # Version 1 is used where it suffices, because scripts look for `diamond1_`.
+    version = 2 if invitation.site_name else 1
     return f"{PREFIX}{version}_" + base64.b32encode(data).decode().rstrip("=").lower()
 
 
@@ -66,7 +69,8 @@ def read_invitation(text: str) -> Invitation:
     Raises:
         SetupError: If it is none, or is incomplete. The message does not repeat it.
     """
-    # Drops escapes of quoted-printable, breaks of HTML, and initials that mark a quote.
+    # An e-mail may add escapes of quoted-printable, line breaks of HTML, and initials
+    # that mark a quotation.
     noise = r"=[0-9A-F]{2}|<w?br ?/?>|^[ >]*[A-Z]{1,3}> "
     text = re.sub(noise, " ", html.unescape(text), flags=re.MULTILINE)
     parts = re.findall(r"\w+", text.lower())
@@ -94,6 +98,7 @@ def read_invitation(text: str) -> Invitation:
 
 
 def _decode(body: str) -> Invitation:
+    """Decodes the base 32 after the prefix, or raises `ValueError` or `SetupError`."""
     data = base64.b32decode(body + "=" * (-len(body) % 8), casefold=True)
     match = _FIELDS.fullmatch(data[:-4])
     if not match or zlib.crc32(data[:-4]).to_bytes(4) != data[-4:]:

@@ -1,16 +1,20 @@
-"""How much a peer may ask of the other end."""
+"""Limits the memory, time and sockets that a peer can make the other end use."""
 
 import threading
 import time
 
-# Beyond these a peer is slowed down, through the flow control of its stream.
+# A peer that exceeds these three limits is slowed down by the flow control of its
+# stream.
 MAX_UNREAD_MESSAGES = 64
-MAX_UNREAD_BYTES = 64 * 2**20  # Peers share it. A message that crosses it is read.
+# All peers share these bytes. The message that crosses the limit is still read.
+MAX_UNREAD_BYTES = 64 * 2**20
 MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
-# Beyond this a site is told to try again. All sites may enrol at once, though.
+# A site that exceeds this rate is told to try again. All sites may enrol at once,
+# though.
 ENROLMENTS_PER_SECOND = 2
-# Open sockets beyond two a site. More are closed at once, so that strangers cannot use
-# up the file descriptors that the run needs.
+# The coordinator accepts two sockets for each site, and this many more. Others are
+# closed at once, so that strangers cannot use up the file descriptors that the run
+# needs.
 SPARE_SOCKETS = 256
 
 

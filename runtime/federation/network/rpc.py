@@ -1,25 +1,30 @@
-"""gRPC as both ends use it: the two methods, and the settings of a connection.
+"""Sets up gRPC as both ends use it: its two methods, and a connection's options.
 
-Both methods are streams of raw bytes. Their metadata has the protocol's version, and a
-refusal is the status `PERMISSION_DENIED` with the reason.
+A site calls one method to enrol, and the other to exchange messages. Both are streams
+of raw bytes. Their metadata has the protocol's version, and a refusal is the status
+`PERMISSION_DENIED` with the reason.
 """
 
 import os
 
 # gRPC reads these once, as it is imported or first used.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our errors name the cause.
-os.environ.setdefault("GRPC_DNS_RESOLVER", "native")  # Finds what other programs find.
+# The system's resolver finds the same hosts as other programs do.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # No child uses a connection.
 
 import grpc as grpc
 
 from diamond.runtime.federation.network.stream import MAX_FRAME_BYTES
 
-# Raise it with any change to frames or messages that an older peer would misread.
+# The version must rise with any change to frames or messages that an older peer would
+# misread.
 PROTOCOL_VERSION = 1
 SERVICE, ENROLL, STREAM = "diamond.Coordinator", "Enroll", "Stream"
 VERSION_KEY, SECRET_KEY = "diamond-version", "diamond-secret-bin"
-WINDOW_BYTES = 8 * 2**20  # in flight each way, which fills 670 Mbit/s at 100 ms
+# This many bytes may be in flight each way, which fills 670 Mbit/s at a round trip of
+# 100 ms.
+WINDOW_BYTES = 8 * 2**20
 
 Options = list[tuple[str, int | str]]
 
@@ -29,14 +34,17 @@ def list_options(timeout: float, num_peers: int = 1) -> Options:
     # `Stream` judges silence. gRPC's own timers, which take a ping stuck behind a large
     # message for a dead link, only clean up after it.
     late_ms = min(round(1000 * (2 * timeout + 60)), 2**31 - 1)
-    # gRPC buffers up to a window for each peer, so all of them share two.
+    # gRPC buffers up to a window for each peer. To bound that memory, all peers
+    # together get two full windows.
     window = max(2 * WINDOW_BYTES // max(num_peers, 2), 2 * MAX_FRAME_BYTES)
     return [
         ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
-        ("grpc.compression_enabled_algorithms_bitset", 1),  # none, so no bombs
+        # Compression is off, so that a small frame cannot expand to fill the memory.
+        ("grpc.compression_enabled_algorithms_bitset", 1),
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", window),
-        # Also the coordinator's `TCP_USER_TIMEOUT`. A site's socket has none.
+        # gRPC also makes this the coordinator's `TCP_USER_TIMEOUT`. A site's socket has
+        # none.
         ("grpc.keepalive_timeout_ms", late_ms),
         ("grpc.http2.ping_timeout_ms", late_ms),
         ("grpc.http2.settings_timeout", late_ms),

@@ -1,7 +1,7 @@
-"""A site's end: enrolment with an invitation, and the connection to the coordinator.
+"""Enrols a site with its invitation, and connects it to the coordinator.
 
-A site only dials out. It keeps a key and a certificate for each invitation in `sites/`
-of its run directory, and the key never leaves it.
+A site only dials out, and opens no port. It keeps a key and a certificate for each
+invitation in `sites/` of its run directory, and the key never leaves it.
 """
 
 import contextlib
@@ -30,14 +30,14 @@ MAX_PEM_BYTES = 2**14
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a site connects with.
+    """The address, certificates and key with which a site connects.
 
     Attributes:
-        site: Its index. The coordinator goes by the certificate alone.
-        address: The coordinator's, as `HOST:PORT`.
-        root: The PEM certificate that the coordinator's must be signed by.
-        certificate: The site's own, as PEM.
-        key: Its private key, as PEM.
+        site: The site's index. The coordinator ignores it, and goes by the certificate.
+        address: The coordinator's address, as `HOST:PORT`.
+        root: The PEM certificate of the key that must have signed the coordinator's.
+        certificate: The site's own certificate, as PEM.
+        key: The site's private key, as PEM.
     """
 
     site: int
@@ -50,7 +50,9 @@ class Identity:
 def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identity:
     """Returns the identity that an invitation gives, and keeps it below `directory`.
 
-    Only the first successful call needs the network. With `renews`, later ones try it.
+    Only the first successful call needs the network. With `renews`, a later call also
+    enrols again if it can reach the coordinator, since another key may have used the
+    invitation in the meantime.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -82,7 +84,11 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
 
 
 def copy_key(invitation: str, sources: Iterable[Path], directory: Path) -> Path | None:
-    """Gives `directory` an invitation's key if it lacks it, and returns its source."""
+    """Copies an invitation's key into `directory` from another run directory.
+
+    This returns the first of `sources` that has the key. It returns None if none does,
+    or if `directory` has the key already.
+    """
     name = f"{_name_key(read_invitation(invitation))}.key"
     for source in (directory, *sources):
         with contextlib.suppress(OSError):
@@ -126,6 +132,7 @@ def _is_certificate_of(key: certificates.PrivateKey, pem: bytes) -> bool:
 def _request_certificate(
     invited: Invitation, root: bytes, key: certificates.PrivateKey
 ) -> bytes:
+    """Shows the invitation's secret, and returns the certificate for `key`."""
     signer = certificates.derive_key(invited.enrolment_seed)
     request = certificates.sign("new", key.public_key(), certificates.ENROLMENT, signer)
     key_pem = certificates.encode_key(key)
@@ -157,7 +164,8 @@ class _Line:
             *rpc.list_options(timeout),
             ("grpc.ssl_target_name_override", certificates.COORDINATOR),
             ("grpc.use_local_subchannel_pool", 1),
-            ("grpc.enable_retries", 0),  # They keep a copy of what was sent.
+            # Retries would keep a copy of all that was sent.
+            ("grpc.enable_retries", 0),
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.enable_http_proxy", int(proxy is not None)),
         ]
@@ -171,7 +179,8 @@ class _Line:
         credentials = grpc.ssl_channel_credentials(
             identity.root, identity.key, identity.certificate
         )
-        # With the scheme, a host named `unix` is still a host.
+        # The prefix `dns:` keeps gRPC from taking a host named `unix` for a socket
+        # file.
         target = f"dns:///{self._address}"
         self._channel = grpc.secure_channel(target, credentials, options)
 
@@ -221,7 +230,9 @@ class Connection:
         self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
         self._stream = stream = Stream(timeout, check, self._inbox.put)
         line = _Line(identity, timeout)
-        stream.release()  # A site has no last words: its errors stay with it.
+        # A site never tells why its stream has ended, so the call may be aborted at
+        # once.
+        stream.release()
         stream.start(line.call(rpc.STREAM, stream.write_frames()), line.close)
         try:
             if stream.wait_for_answer():
@@ -273,10 +284,11 @@ class Connection:
         if isinstance(content, Message):
             self._stream.mark_read()
             return content
-        self._inbox.put(content)  # for the next call
+        self._inbox.put(content)  # The next call has to fail in the same way.
         raise self._explain(content)
 
     def _explain(self, ending: Any) -> Exception:
+        """Returns the error that the user sees for the cause of a stream's end."""
         coordinator = f"the coordinator at {self._address}"
         reason = "it has stopped, or the network has failed"
         if isinstance(ending, grpc.RpcError):

@@ -30,17 +30,21 @@ from diamond.runtime.federation.network import limits, traffic
 
 DATA, BEAT, BYE = b"D", b"H", b"B"
 BEAT_FIELDS = struct.Struct(">Qf")
-CHUNK_BYTES = 2**16  # a quarter of a second at 2 Mbit/s
+CHUNK_BYTES = 2**16  # A frame of this size takes a quarter of a second at 2 Mbit/s.
 MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
-# After a cut, TCP's backoff may keep a link silent for as long again. With this many
-# beats, a cut of a third of the timeout is still survived.
+# After an outage, TCP's backoff may keep a link silent for as long again. With this
+# many beats, a connection still survives an outage of a third of its timeout.
 BEATS_PER_TIMEOUT = 10
 MIN_BEAT_SECONDS = 0.05
-# A coordinator pays for the ticks of every site, however long a round takes.
+# Each stream measures silence in ticks. They are rare, because the coordinator has a
+# ticking thread for every site.
 TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
-ANSWERS_PER_TIMEOUT = 15  # A peer that is asked for a beat has this share of it.
-DELAY_HALF_LIFE = 600.0  # seconds, after which a late answer is half forgotten
-LAST_WORDS_SECONDS = 5.0  # for the peer to learn why its stream has ended
+# A peer that is asked for a beat must answer within the timeout divided by this.
+ANSWERS_PER_TIMEOUT = 15
+# The longest delay of an answer so far counts half after this many seconds.
+DELAY_HALF_LIFE = 600.0
+# The call stays open this long, so that the peer can learn why its stream has ended.
+LAST_WORDS_SECONDS = 5.0
 
 
 class ClosedError(Exception):
@@ -73,15 +77,18 @@ class Stream:
         self._max_unread_bytes = limits.MAX_UNREAD_BYTES // num_peers
         self._timeout, self._check, self._deliver = timeout, check, deliver
         self.ending: Exception | None = None
-        self._changed = threading.Condition()  # guards all that follows
+        # This lock guards all the attributes that follow.
+        self._changed = threading.Condition()
         self._outbox: collections.deque[Iterator[bytes]] = collections.deque()
         self._unread_sizes: collections.deque[int] = collections.deque()
         self._is_closing = self._is_listening = self._has_answer = False
         self._peer_timeout = timeout
         self._silent_seconds = self._stalled_seconds = self._longest_delay = 0.0
         self._last_beat, self._must_ask = -math.inf, False
-        self._asked_after = math.inf  # seconds of the present silence
-        self._patience: float | None = None  # from `hurry`, until the next tick
+        # This is how long the present silence had lasted when a beat was asked for.
+        self._asked_after = math.inf
+        # `hurry` sets this, and the next tick clears it.
+        self._patience: float | None = None
         self._num_written = self._num_confirmed = self._num_read = 0  # DATA frames
         self._frame_bytes = self._acknowledgement_bytes = 0
         self._has_ended, self._is_released = threading.Event(), threading.Event()
@@ -102,16 +109,19 @@ class Stream:
 
     def send(self, message: Message) -> None:
         """Queues a message, or drops it if the stream is over."""
-        buffers = encode_message(message)  # here, so that its errors reach the caller
+        # The message is encoded on this thread, so that an error reaches the caller.
+        buffers = encode_message(message)
         with self._changed:
             if self.ending is None and not self._is_closing:
                 self._outbox.append(_cut_into_frames(buffers))
                 self._changed.notify_all()
 
     def mark_read(self) -> None:
-        """Makes room for another message."""
+        """Notes that the owner has taken a message, which makes room for another."""
         with self._changed:
-            if not self._may_read():  # or it would only wake the writer for nothing
+            # Otherwise the reader is not waiting, and the writer would be woken for
+            # nothing.
+            if not self._may_read():
                 self._changed.notify_all()
             self._unread_sizes.popleft()
 
@@ -148,7 +158,7 @@ class Stream:
         """Asks for a beat at the next tick, and times out early if one is overdue.
 
         Args:
-            patience: Seconds of silence that are borne in any case.
+            patience: The seconds of silence that are tolerated in any case.
         """
         self._patience = patience
 
@@ -206,7 +216,8 @@ class Stream:
                 with self._changed:
                     if self.ending is not None:
                         return
-                    if not self._is_closing:  # or nobody is left to read it
+                    # Once the stream is closing, nobody is left to read a message.
+                    if not self._is_closing:
                         self._unread_sizes.append(size)
                         self._deliver(message)
                     del message
@@ -215,6 +226,7 @@ class Stream:
             self.end(error)
 
     def _may_read(self) -> bool:
+        """Returns whether the owner has left few enough messages unread to go on."""
         sizes = self._unread_sizes
         is_full = (
             len(sizes) >= limits.MAX_UNREAD_MESSAGES
@@ -250,6 +262,7 @@ class Stream:
         raise EOFError
 
     def _hear_beat(self, num_confirmed: int, peer_timeout: float) -> None:
+        """Takes note of how far the peer has read, and of how often it needs a beat."""
         with self._changed:
             if self._num_confirmed < num_confirmed <= self._num_written:
                 self._num_confirmed, self._stalled_seconds = num_confirmed, 0.0
@@ -270,6 +283,7 @@ class Stream:
         cancel()
 
     def _count_tick(self, tick: float) -> None:
+        """Adds a tick to the silence, and ends a stream that is silent too long."""
         self._silent_seconds += tick * self._is_listening
         self._stalled_seconds += tick * self._is_closing
         self._longest_delay *= 0.5 ** (tick / DELAY_HALF_LIFE)

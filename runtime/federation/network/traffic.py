@@ -1,4 +1,4 @@
-"""An estimate of the bytes that a network interface sends for the frames of a stream.
+"""Estimates the bytes that a network interface sends for the frames of a stream.
 
 gRPC does not show its socket, so this assumes Ethernet with 1,500-byte packets, IPv4
 and TCP timestamps. It leaves out packets that are sent again after a loss.
@@ -6,9 +6,10 @@ and TCP timestamps. It leaves out packets that are sent again after a loss.
 
 import math
 
-HANDSHAKE_BYTES = 3200  # to open and close TCP, TLS and HTTP/2
+HANDSHAKE_BYTES = 3200  # Opening and closing TCP, TLS and HTTP/2 takes this many.
 _GRPC_PREFIX_BYTES = 5
-# What each layer adds to each piece, and the most that a piece holds.
+# Each pair has the bytes that a layer adds to a packet, and the most that a packet
+# holds.
 _HTTP2, _TLS, _TCP = (9, 16384), (22, 16284), (66, 1448)
 
 

@@ -1,9 +1,12 @@
-"""A site's `audit.jsonl`: who agreed to what, and all that has left.
+"""Keeps a site's `audit.jsonl`, which shows who agreed to what, and what has left.
 
-    agreed   who, how, for which run and scheme, the text, and the names in the data
+The log has two kinds of line:
+
+    agreed   who agreed and how, the run and scheme, the text, and the data's names
     sent     a message's kind, size and SHA-256, and its destination
 
-A line is written before its message leaves, so a torn one stands for nothing.
+A line is written before its message leaves. If a crash has cut a line short, its
+message was thus never sent.
 """
 
 import contextlib
@@ -19,7 +22,8 @@ from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 
 AUDIT_FILE = "audit.jsonl"
 AGREED, SENT = "agreed", "sent"
-# These lines also outlast a power cut. A round does not wait for the disk.
+# The lines of these kinds are synced to the disk, so that they outlast a power cut. The
+# others are not, since every round would wait for the disk.
 _DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.Model.kind, Saved.kind)
 
 
@@ -74,12 +78,13 @@ def copy_consents(source: Path, run_dir: Path) -> None:
 
 
 def summarize_audit(run_dir: Path) -> dict[str, Any]:
-    """Returns the consents, the totals of each kind, and the count of other lines."""
+    """Returns a log's consents, its totals by kind, and its count of damaged lines."""
     path, consents, sent = run_dir / AUDIT_FILE, [], dict[str, Any]()
     if not path.is_file():
         raise SetupError(f"there is no {path}: name the run directory of a `join`")
     with wrap_os_errors(f"{path} cannot be read"), path.open("rb") as lines:
-        num_lines = sum(1 for _ in lines)  # first, since `join` may be adding more
+        # The lines are counted first, since a running `join` may be adding more.
+        num_lines = sum(1 for _ in lines)
         for event in iter_events(run_dir, file_name=AUDIT_FILE):
             match event:
                 case {"time": float(), "who": str(), "how": _, "text": str()}:

@@ -1,9 +1,10 @@
-"""A returning site takes the steps that it missed, from their means. See `mean_log`.
+"""Lets a returning site take the steps that it has missed, from their means alone.
 
-It runs the compiled steps of the others without gradients, and in place of each
-collective takes the result that all of them got. What sites have in common follows
-from those results alone, and so comes out the same in every bit. Nothing that it
-computes on the way is sent.
+The *means* are the results of an exchange that all sites get alike. The site runs the
+same compiled steps as the others did, but without gradients, and takes the stored
+result in place of each collective. The state that sites have in common follows from
+those results alone, and so comes out the same in every bit. Nothing that the site
+computes on the way is sent. `coordinator/mean_log.py` is the coordinator's side.
 """
 
 from collections import deque
@@ -30,14 +31,14 @@ from diamond.runtime.federation.pieces import SHARED_KINDS
 from diamond.runtime.federation.protocol import Lap, Means, SiteReady, refuse, require
 from diamond.runtime.federation.study import Study
 
-_MOMENTUM_FIELDS = {"mu", "trace"}  # in the states of optax
+_MOMENTUM_FIELDS = {"mu", "trace"}  # Optax keeps momentum under these names.
 
 
 class IdleState:
     """The state of a site that is in no round. It outlives a connection.
 
     Args:
-        study: What is trained.
+        study: The planned run.
         models: The site's checkpoints.
         batch: Any batch of the site, for the steps that cannot do without one.
         note: Receives messages for the user.
@@ -57,18 +58,23 @@ class IdleState:
     def hold(self, state: State | None, history: str = "") -> None:
         """Keeps a state that all the exchanges before its step have reached."""
         self._state, self._history = state, history
-        self._optimizer: dict[str, Array] | None = None  # until the first lap
+        # This copy of the site's own optimizer is None until the first lap.
+        self._optimizer: dict[str, Array] | None = None
 
     def list_held(self) -> list[list[Any]]:
         """Returns the state's `[step, history]`, if there is a state."""
         return [] if self._state is None else [[int(self._state.step), self._history]]
 
     def begin_lap(self, start: Any, history: str) -> int:
-        """Takes up the state whose `[step, history]` is `start`; returns its step."""
+        """Loads the state whose `[step, history]` is `start`, and returns its step.
+
+        That is the state in memory, one of the site's checkpoints, or the initial
+        state. From now on, it belongs to `history`.
+        """
         if start not in self.list_held():
             is_saved = start in self._models.list_histories() and start[1]
             require(is_saved or start == [0, ""], "a state that this site lacks")
-            self.hold(None)  # frees device memory
+            self.hold(None)  # This frees the device's memory for the next state.
             self.hold(
                 self._models.restore(start[0]) if is_saved else self._study.init()
             )
@@ -77,7 +83,8 @@ class IdleState:
         if self._optimizer is None:
             self.note(f"catching up from step {step:,} by the means that it missed")
             self._optimizer = self._copy_own_optimizer(self._state)
-            # Momentum would carry a replica on for as long as the site was away.
+            # Even without gradients, momentum would move the replica in every missed
+            # step. It is set to zero for now, and `take` restores it.
             zeros = {
                 name: np.zeros_like(array)
                 for name, array in self._optimizer.items()
@@ -87,7 +94,7 @@ class IdleState:
         return step
 
     def _copy_own_optimizer(self, state: State) -> dict[str, Array]:
-        """Returns the arrays of the optimizer on which no exchange has a bearing."""
+        """Returns copies of the optimizer's arrays that no exchange changes."""
         context = self._study.island.context
         if any(bound.rule.optimizer_state != "keep" for bound in context.exchanges):
             return {}
@@ -106,7 +113,8 @@ class IdleState:
         group, results = self._check(means, end), deque(means.arrays)
 
         def answer(is_last: bool, sent: Sequence[Contribution]) -> list[Array]:
-            # A result that is meant for one site reaches only its residuals.
+            # A result that is meant for a single site affects only that site's
+            # residuals, so the site's own operand can stand in for it.
             return [
                 results.popleft().reshape(x.shape) if c.kind in SHARED_KINDS else x
                 for c, x in zip(sent, loop_back(len(group), is_last, sent), strict=True)
@@ -144,9 +152,9 @@ class IdleState:
 
 
 class CatchUpLink:
-    """A site's `Link`, which runs the laps between READY and the next instruction.
+    """A site's `Link`, which applies the laps of means that follow SiteReady.
 
-    It belongs below the `GuardedLink`, which refuses them at any other time.
+    A lap at any other time is passed on, and the `GuardedLink` above then refuses it.
     """
 
     def __init__(self, link: Link, idle: IdleState, num_steps: int) -> None:
@@ -154,7 +162,7 @@ class CatchUpLink:
         self._ready: Message | None = None
 
     def send(self, message: Message) -> None:
-        """Forwards a message, and adds the step of the idle state to READY."""
+        """Forwards a message, and names any state in memory if it is SiteReady."""
         if isinstance(message, SiteReady):
             self._ready = message
             message = replace(message, held=self._idle.list_held())

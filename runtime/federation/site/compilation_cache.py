@@ -1,4 +1,8 @@
-"""Keeps a site's compiled steps, so that a restarted site need not compile again."""
+"""Keeps a site's compiled steps, so that a restarted site need not compile again.
+
+The other sites may be waiting for it, and compiling can take minutes. The steps go into
+JAX's persistent cache, in a folder of the user's that belongs to this run.
+"""
 
 import contextlib
 import hashlib
@@ -32,10 +36,12 @@ def keep_compiled(run_dir: Path) -> Iterator[None]:
 
 
 def _make_folder(run_dir: Path) -> Path | None:
-    # The entries are machine code, which must not come from a run directory.
+    """Creates the cache's folder for a run, or returns None if that is impossible."""
+    # The entries are machine code. They must not lie in a run directory, which may have
+    # come from somebody else.
     name = hashlib.sha256(bytes(run_dir.resolve())).hexdigest()[:16]
     folder = find_cache_directory() / "compiled" / name
-    if not folder.is_absolute():  # A service may have no home.
+    if not folder.is_absolute():  # The account of a service may have no home directory.
         return None
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,7 +1,9 @@
-"""Holds what is about to leave a site against what the site has agreed to.
+"""Compares what is about to leave a site with what its user has agreed to.
 
-The text for a reader shortens long lists, and has no names if the site cannot plan
-alone. The names are therefore taken from the very scan that would carry them.
+The names of columns, categories and classes leave a site with its scan. The text that
+the user reads shortens long lists of them, and has none if the site cannot plan alone.
+The names are therefore taken from the very scan that would carry them, and a new name
+asks for consent again.
 """
 
 from collections.abc import Mapping
@@ -9,7 +11,8 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.data.python.user_arrays import read_forms
 
-Names = dict[str, list[str]]  # quoted, by what they are the names of
+# This maps a topic, such as "classes", to its names in quotes.
+Names = dict[str, list[str]]
 
 
 class Earlier(NamedTuple):
@@ -20,12 +23,17 @@ class Earlier(NamedTuple):
 
 
 def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
-    """Returns the names in a scan, or without one, those that go with the model."""
+    """Returns the names that would leave with a scan.
+
+    Without a scan, these are the names in the preprocessing that goes with the model.
+    """
     if scan is None and "layout" in preprocessing:
         scan = preprocessing["layout"], preprocessing["survey"]
     names = {"classes": preprocessing.get("classes") or ()}
     match scan:
-        case [[str(), *_], classes]:  # See `data/sites/encodings.py`.
+        # This is the scan of a source other than a table; see
+        # `data/sites/encodings.py`.
+        case [[str(), *_], classes]:
             names["classes"] = classes
         case [layout, stats, *_]:
             names["classes"] = [target for target, _ in stats.target_counts]
@@ -39,7 +47,7 @@ def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
 
 
 def describe_names(text: str, names: Names) -> str:
-    """Returns a paragraph with the lists of which `text` lacks a name, if any."""
+    """Returns a paragraph with each list of names that `text` does not show in full."""
     lacking = {
         topic: xs for topic, xs in names.items() if any(x not in text for x in xs)
     }
@@ -47,7 +55,7 @@ def describe_names(text: str, names: Names) -> str:
 
 
 def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
-    """Returns a paragraph with all that an earlier consent lacks, if anything."""
+    """Returns a paragraph with the lines and names that an earlier consent lacks."""
     known_lines = consent.get("text", "").splitlines()
     # The first line has the coordinator's address, which may change.
     lines = [x.strip() for x in text.splitlines()[1:] if x not in known_lines]

@@ -1,4 +1,9 @@
-"""A site's `Duties`: it saves on its own disk, and evaluates its own rows."""
+"""Gives the member at a site its data, its checkpoints and its evaluations.
+
+Under the `actors` engine, one member saves and evaluates on behalf of all. Sites share
+no files, so each saves on its own disk and evaluates its own held-out rows. Only the
+sums of the metrics go to the coordinator.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -29,19 +34,19 @@ from diamond.runtime.training.metrics import Metrics, format_metrics
 
 
 class SiteDuties:
-    """Data, checkpoints and evaluations of one site.
+    """The `Duties` of one site; see `actors/rounds/duties.py`.
 
     Args:
-        study: What is trained.
+        study: The planned run.
         site: The site's index.
-        models: Its checkpoints.
+        models: The site's checkpoints.
         progress: Receives notes for the user.
-        batches: What its steps read.
+        batches: The dataset from which the site's steps read.
         keep_metrics: Receives the step and the metrics of each evaluation, if they must
             not leave the site.
 
     Attributes:
-        get_history: Returns the history of the latest instruction. Set by the caller.
+        get_history: Returns the history of the latest instruction. The caller sets it.
         idle: The site's state while it is in no round.
         trial_batch: A batch for steps whose result is not used.
     """
@@ -61,17 +66,19 @@ class SiteDuties:
         self._program, self._progress = study.island.program, progress
         self._batches, self._keep_metrics = batches, keep_metrics
         shapes = self._program.executables.batch
-        # A secret sample would count against the budget.
+        # Under privacy, drawing a real batch would count against the privacy budget.
         is_secret = study.session.scheme.train.privacy is not None
         self.trial_batch = make_zeros(shapes) if is_secret else self.read_shard(0)
         self.idle = IdleState(study, models, self.trial_batch, progress.note)
         self._measure = make_site_measure(self._program, study.binned)
-        if study.binned:  # A policy refuses now, and not at the first evaluation.
+        # If the policy forbids these counts, the site fails now and not at its first
+        # evaluation.
+        if study.binned:
             examples, rows = self._read_held_out()
             study.binned.mark_targets(examples["y"][rows])
 
     def announce(self) -> SiteReady:
-        """Tells what the site would train, and from which checkpoints it can."""
+        """Returns the message that says what the site would train, and from where."""
         study, saved = self._study, self._models.list_histories()
         return SiteReady(saved, study.digest, study.start_sketch, held=[])
 
@@ -82,7 +89,10 @@ class SiteDuties:
         return self._batches.batch_at(step, rows)
 
     def put_back(self, count: int) -> None:
-        """Returns the secret samples that an interrupted round has not used."""
+        """Takes back the private batches that an interrupted round has not used.
+
+        They then do not count against the privacy budget.
+        """
         if count and (rationed := find_rationed(self._batches)):
             rationed.put_back(count)
 
@@ -103,21 +113,22 @@ class SiteDuties:
         return self._models.restore(step)
 
     def export_state(self, state: State) -> list[Array]:
-        """Returns what all sites have in common."""
+        """Returns the part of a state that all sites have in common."""
         arrays = leaves.to_arrays(state)
         return [
             np.array(arrays[name]) for name in self._study.list_common(int(state.step))
         ]
 
     def import_state(self, state: State, arrays: Sequence[Array]) -> State:
-        """Adopts what all sites have in common, and keeps its own optimizer."""
+        """Adopts the common part of a state, and keeps the site's own optimizer."""
         resumable = [step for step, history in self._models.list_histories() if history]
         if state.step == 0 and resumable:
             state = self._models.restore(resumable[-1])
         common = dict(zip(self._study.list_common(int(arrays[0])), arrays, strict=True))
         state = replace_arrays(state, common)
         plan, step = self._study.session.plan, int(state.step)
-        # The anchors of inner axes still describe the parameters that were replaced.
+        # Exchanges among the site's own devices measure progress from an anchor, a copy
+        # of the parameters that were just replaced. They have to start afresh.
         inner = frozenset(
             exchange.name
             for exchange in plan.exchanges
@@ -163,6 +174,7 @@ class SiteDuties:
             self._evaluate(self._program.init(key), 0)
 
     def _read_held_out(self) -> tuple[Batch, Array]:
+        """Returns the held-out examples, and the indices of this site's rows."""
         data = self._study.session.data
         examples = data.held_out()
         rows = np.arange(len(next(iter(examples.values()))))
@@ -171,6 +183,7 @@ class SiteDuties:
         return examples, rows
 
     def _evaluate(self, state: State, step: int) -> Message:
+        """Shows the site's metrics, and returns their sums as far as they may leave."""
         program = self._program
         params = program.local_params(state)
         sums = self._measure(params, *self._read_held_out())

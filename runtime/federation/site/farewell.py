@@ -1,4 +1,9 @@
-"""The end of a run at a site: it may send the model, or fetch it. See `handover`."""
+"""Ends a run at a site, which fetches the final model or sends it if asked to.
+
+The model travels with its *inputs*: the JSON that `predict` needs to prepare examples,
+such as the columns' scaling or a tokenizer. A tokenizer can be large, so a site leaves
+it out if the coordinator has the same. `coordinator/handover.py` is the other side.
+"""
 
 import contextlib
 import hashlib
@@ -31,7 +36,7 @@ from diamond.runtime.tasks.user_code.model_inputs import CALL
 
 def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
     """Says that the site has the model of `step`, and sends it if it is asked to."""
-    # As an array, since a tokenizer can exceed the limit of a header.
+    # The JSON travels as an array, since a tokenizer can exceed the limit of a header.
     inputs = np.frombuffer(encode_inputs(study), np.uint8)
     link.send(protocol.HasModel(inputs.size))
     if isinstance(link.receive(), protocol.SendModel):
@@ -48,7 +53,7 @@ def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None
 def check_room(
     study: Study, policies: Iterable[Policy], note: Callable[[str], None]
 ) -> None:
-    """Holds the last message against `bytes`, before the first step.
+    """Checks before the first step that the policies' `bytes` allow the last message.
 
     Raises:
         InvalidSchemeError: If the preprocessing does not fit. The model alone draws a
@@ -69,7 +74,7 @@ def check_room(
 
 
 def name_inputs(study: Study) -> str:
-    """Returns what `encode_inputs` has, for a reader."""
+    """Returns a phrase that tells the user what `encode_inputs` contains."""
     has_tokenizer = "tokenizer" in _select_inputs(study)
     return "the whole tokenizer" if has_tokenizer else "its preprocessing"
 
@@ -80,13 +85,13 @@ def encode_inputs(study: Study) -> bytes:
 
 
 def _select_inputs(study: Study) -> dict[str, Any]:
-    """Returns what `predict` needs beside the model, and all sites have in common."""
+    """Returns the inputs that all sites have in common and the coordinator lacks."""
     session = study.session
     names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
     if isinstance(data := session.scheme.data, Text) and data.tokenizer:
         digest = digest_tokenizer(session.inputs.get("tokenizer"))
         is_known = digest == study.known_tokenizer
-    else:  # That of an imported model is the coordinator's own.
+    else:  # The tokenizer of an imported model has come from the coordinator.
         is_known = TOKENIZER in session.model_files
     if is_known:
         names.discard("tokenizer")

@@ -1,7 +1,9 @@
-"""Holds every instruction of a coordinator against the scheme that a site accepted.
+"""Checks every instruction of the coordinator against the scheme that a site accepted.
 
-The policy has approved the scheme, so whatever the scheme does not call for is refused:
-other examples, a shorter round, an extra evaluation, a replica or a state out of turn.
+The site's policy has approved the scheme, and nothing else. The site therefore refuses
+whatever the scheme does not call for: other examples, a shorter round, an extra
+evaluation, or a request for its replica or its state out of turn. Each of these could
+reveal more about its data than the agreed updates do.
 """
 
 from collections.abc import Sequence
@@ -36,7 +38,10 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 class FinishedError(Exception):
-    """The run has ended while this site was late or waiting. Has the FINISH message."""
+    """The run has ended while this site was late or waiting.
+
+    The only argument is the coordinator's Finish message.
+    """
 
 
 def receive_answer(link: Link) -> protocol.Gathered:
@@ -51,12 +56,12 @@ class GuardedLink:
 
     Args:
         link: The connection.
-        study: What the site has agreed to train.
-        site: Its index.
-        policies: Its policies, which `study` satisfies.
+        study: The study that the site has agreed to train.
+        site: The site's index.
+        policies: The site's policies, which `study` satisfies.
 
     Attributes:
-        history: The name of the training that the latest instruction belongs to.
+        history: The history that the latest instruction belongs to; see `record.py`.
     """
 
     def __init__(
@@ -72,12 +77,14 @@ class GuardedLink:
         self._find_problem = cache(lambda size: find_group_problem(scheme, size))
         self.history = ""
         self._instruction = Instruction()
-        self._end: int | None = None  # steps taken after this round, if it has a state
+        # This is the step at which the current round ends, or None before the first
+        # round.
+        self._end: int | None = None
         self._awaited: tuple[type[Message], ...] = (Train,)  # the possible replies
         self._has_sent_replica = False
 
     def send(self, message: Message) -> None:
-        """Forwards a message, and notes which reply it calls for."""
+        """Forwards a message without its private parts, and notes the replies due."""
         if self._study.skips_batches:
             self._check_finite(message)
         match message:
@@ -159,10 +166,13 @@ class GuardedLink:
             require(self._end is None, "a checkpoint without a rollback")
         else:
             require(has_state and step == self._end, f"a jump to step {step:,}")
-        # Without training in between, a site would report on a state given to it.
+        # A round has to have its full length. Without training in between, a site could
+        # be made to report on a state that the coordinator has given it.
         end = step if given.ends_run else study.find_round_end(step)
         batches: Sequence[int] = range(step, end)
-        if study.skips_batches:  # Later ones move up, and none comes twice in a round.
+        # Later batches replace the skipped ones, so the site only requires that none
+        # comes twice in a round.
+        if study.skips_batches:
             asked = sorted({shard // study.num_sites for shard in given.shard_ids})
             batches = asked if len(asked) == len(batches) else batches
         shard_ids = (batch * study.num_sites + self._site for batch in batches)

@@ -1,7 +1,8 @@
-"""Entry point of `diamondc join`: one site of a served run.
+"""Runs `diamondc join`, by which one site takes part in a served run.
 
-The site dials the coordinator, and again whenever the connection breaks. Its compiled
-steps outlive the connection. Every message passes, from the member outwards:
+The site dials the coordinator, and dials again whenever the connection breaks. It
+agrees to the scheme and compiles its steps only once, since both outlive a connection.
+Every message passes these links, from the member outwards:
 
     ProgressLink -> GuardedLink -> CatchUpLink -> any MaskedLink -> PiecewiseLink
     -> LeavingLink -> MeteredLink
@@ -73,8 +74,10 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
 
-REDIAL_SECONDS = 2.0  # the first pause
-# Pauses grow to this multiple, so that a site meets a coordinator that waits a minute.
+REDIAL_SECONDS = 2.0  # the first pause before the site dials again
+# Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first.
+# That is short enough to meet a restarted coordinator, which waits a minute for its
+# sites.
 BACKOFF, MAX_BACKOFF, JITTER = 1.6, 10.0, 0.2
 
 
@@ -85,13 +88,15 @@ class JoinOptions:
     Attributes:
         root: Directory of the site's data. No file outside it is opened.
         run_dir: Directory for its key, checkpoints and logs.
-        load: Parses the coordinator's scheme and holds it against the site's policy.
-        ask_consent: Shows a text, and returns how the site agrees, or raises.
-        policies: The site's policies, by the path of their ledger.
-        plugins: Result of `digest_plugins`.
+        load: Parses the coordinator's scheme, and checks it against the site's policy.
+        ask_consent: Shows a text to the user, and returns how the site has agreed to
+            it. It raises if the site does not agree.
+        policies: The site's policies, each by the path of the ledger that counts the
+            bytes sent under it.
+        plugins: The digest of each plugin, from `digest_plugins`.
         timeout: Seconds of silence after which the site dials again.
         who: The person or account that agrees, for the log.
-        descriptions: Has the site's own description of its table, if there is one.
+        descriptions: The site's own description of its table, if there is one.
     """
 
     root: Path
@@ -161,16 +166,18 @@ class _Site:
         self.meter = Meter(self._file, run.path)
         self.meter.policies = options.policies
         stack.callback(self.meter.close)
-        if not self._file.accepted:  # No connection counts the enrolment.
+        # The enrolment had a connection of its own, which no link has counted.
+        if not self._file.accepted:
             self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
         self._audit = AuditLog(run.path, identity.address, stack)
         self._backoff = 1.0
-        self._text = ""  # of the scheme
+        self._text = ""  # the scheme's text
         self._listing: Listing = {}
-        self._tokenizer: str | None = None  # the digest of the coordinator's
+        # This is the digest of the coordinator's tokenizer, if it has one.
+        self._tokenizer: str | None = None
         self._may_fetch = False
         self._study: Study | None = None
-        self._max_bytes = 0  # in the arrays of a message from the coordinator
+        self._max_bytes = 0  # the most that the arrays of one message may have
 
     def attend_until_finished(self) -> dict[str, Any]:
         """Returns the run's result, after as many connections as it takes."""
@@ -196,6 +203,7 @@ class _Site:
             self._backoff = min(self._backoff * BACKOFF, MAX_BACKOFF)
 
     def _attend_once(self) -> dict[str, Any]:
+        """Attends over one connection, and tells the coordinator if the site fails."""
         timeout = self._options.timeout
         connection = Connection(self._identity, timeout=timeout, check=self._check_size)
         link = MeteredLink(connection, self.meter, self._audit)
@@ -206,7 +214,8 @@ class _Site:
                 except ConnectionError:
                     raise
                 except BaseException as error:
-                    with contextlib.suppress(RunError):  # of the quota or the log
+                    # The quota may be used up, or the audit log unwritable.
+                    with contextlib.suppress(RunError):
                         link.send(protocol.Fail(protocol.classify_failure(error)))
                     raise
         finally:
@@ -217,6 +226,7 @@ class _Site:
             raise ValueError("sent larger arrays than the plan has")
 
     def _attend(self, link: Link) -> dict[str, Any]:
+        """Greets the coordinator, trains to the end, and returns the run's result."""
         link.send(protocol.Hello(protocol.read_version()))
         if not isinstance(offer := link.receive(), protocol.Offer):
             refuse("work before it had sent a scheme")
@@ -245,7 +255,7 @@ class _Site:
             if state := member.get_current_state():
                 self._duties.idle.hold(state, guard.history)
             raise
-        del member  # frees its state
+        del member  # This frees the member's state on the device.
         self._progress.stop()
         result = farewell.obtain_model(link, finish, study, self._models)
         # `predict` and `export` choose the best checkpoint by these.
@@ -280,7 +290,10 @@ class _Site:
             self._study = self._file.result = None
 
     def _obtain_files(self, link: Link, scheme: Scheme) -> None:
-        """Sees that the site has an imported model. No data has been opened yet."""
+        """Fetches an imported model that the site lacks, once the user has agreed.
+
+        No data has been opened at this point.
+        """
         root, listing, site = self._options.root, self._listing, self._identity.site
         folder, policies = get_folder(scheme.model), (*self.meter.policies.values(),)
         require(bool(folder) == bool(listing), "the use of other files as the model")
@@ -325,6 +338,7 @@ class _Site:
         note("waiting for the other sites to describe their data")
 
     def _confirm(self, text: str) -> None:
+        """Asks the user to agree to a further text, and logs the consent."""
         how = self._audit.find_consent(self._file.run).get("how")
         how = self._options.ask_consent(text, Earlier(False, how))
         self._audit.add_consent(who=self._options.who, how=how, text=text)
@@ -373,7 +387,8 @@ class _Site:
             warm_up_island(study.island, self._duties.trial_batch)
         if not saved_step:
             self._duties.show_start()
-        # The largest message gathers indices and values from every site.
+        # The largest message gathers indices and values from every site. This bound is
+        # generous, since it only protects the site's memory.
         shapes = study.session.data.example_shapes().values()
         batch = [(x.dtype.name, x.shape) for x in shapes]
         own_bytes = count_bytes([*study.list_common_layouts(0), *batch])

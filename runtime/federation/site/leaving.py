@@ -2,7 +2,7 @@
 
 If a study cannot go on without a site, as under masks, its loss sends all sites back to
 their last checkpoint. Every step that they repeat counts against their privacy budgets.
-A site that gets a stop signal therefore finishes its round, and sends LEAVE. The
+A site that gets a stop signal therefore finishes its round, and sends Leave. The
 coordinator then has all sites save, and waits until they are back.
 """
 
@@ -39,7 +39,7 @@ class LeavingLink:
 
     @contextlib.contextmanager
     def defer_signals(self, scheme: Scheme) -> Iterator[None]:
-        """Surrounds the rounds, and then acts on a signal that came during them."""
+        """Puts stop signals off during the `with` block, and acts on one at its end."""
         # Without masks, a majority of the sites goes on, and repeats nothing.
         needs_all = is_masked(scheme) or scheme.mesh[0].size <= 2
         may_handle = threading.current_thread() is threading.main_thread()
@@ -71,14 +71,15 @@ class LeavingLink:
             self._stop()
 
     def send(self, message: Message) -> None:
-        """Forwards a message, after a LEAVE if it ends the site's last round."""
+        """Forwards a message, after a Leave if it ends the site's last round."""
         if isinstance(
             message, Ready
         ):  # After a rollback, there is nothing left to save.
             self._is_training = False
             self._stop_if_asked()
         elif isinstance(message, SiteDone | MaskedDone) and self._stop:
-            # The coordinator deals the next round as soon as it has every "done".
+            # Leave has to come first, because the coordinator starts the next round as
+            # soon as every site is done.
             self._link.send(Leave())
         self._link.send(message)
 

@@ -1,6 +1,8 @@
-"""Counts every byte that leaves a site, and holds it against the site's policies.
+"""Counts every byte that leaves a site, and enforces the limits of its policies.
 
-Bytes are recorded before they are sent, so a killed process can only overcount.
+Bytes are recorded on disk before they are sent, so a killed process can only count too
+many. `MeteredLink` is the link next to the connection. It therefore also writes the
+audit log, and decodes the coordinator's messages for all the links above it.
 """
 
 import contextlib
@@ -24,11 +26,12 @@ class Meter:
     """A site's count of bytes, over all its connections.
 
     Args:
-        site_file: Has the run's total.
+        site_file: The site's stored state, which has the run's total.
         run_dir: Where `site_file` is saved.
 
     Attributes:
-        policies: The limits to keep, by the path of their ledger for `daily`.
+        policies: The policies to enforce, each by the path of the ledger in which the
+            bytes of a day are counted.
     """
 
     def __init__(self, site_file: SiteFile, run_dir: Path) -> None:
@@ -37,7 +40,7 @@ class Meter:
         self.num_bytes = site_file.bytes
 
     def reserve(self, total: int) -> None:
-        """Raises the run's total to `total`, or raises `QuotaError`."""
+        """Increases the run's total to `total`, or raises `QuotaError`."""
         if total > self._file.bytes:
             try:
                 self._record(total + int(ADVANCE * (total - 1)))
@@ -46,7 +49,7 @@ class Meter:
         self.num_bytes = max(self.num_bytes, total)
 
     def count(self, total: int) -> None:
-        """Raises the total by bytes that have already left, such as heartbeats."""
+        """Increases the total by bytes that have already left, such as heartbeats."""
         with contextlib.suppress(QuotaError):
             self.reserve(total)
         self.num_bytes = max(self.num_bytes, total)
@@ -57,6 +60,7 @@ class Meter:
         self._file.write(self._run_dir)
 
     def _record(self, total: int) -> None:
+        """Charges the policies' ledgers and stores `total`, or raises `QuotaError`."""
         recorded = self._file.bytes
         if refusal := charge_bytes(self.policies, self.num_bytes, recorded, total):
             raise QuotaError(refusal)

@@ -1,4 +1,8 @@
-"""Shows and logs a site's own training, as its messages pass."""
+"""Shows and logs a site's own training, by watching the messages of its member.
+
+The start of a round tells the step, and its end tells the losses. This link lies above
+the guard, so it sees only checked instructions, and the loss of every single step.
+"""
 
 import time
 from pathlib import Path
@@ -16,7 +20,7 @@ from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLo
 
 
 class ProgressLink:
-    """A `Link` that reports the rounds of a checked link to `progress` and `log`."""
+    """A `Link` that reports each round to the display and to the metrics log."""
 
     def __init__(
         self,
@@ -46,12 +50,14 @@ class ProgressLink:
                 self._report_pass(self._step + 1, message.converged)
 
     def _report_pass(self, step: int, is_done: bool) -> None:
+        """Logs that a model has converged, or notes that it has run out of steps."""
         if is_done:
             self._log.write({"step": step, CONVERGED: True})
         elif step == self._study.num_steps:
             self._progress.note(NOT_CONVERGED)
 
     def _report(self, start: int, losses: list[float]) -> None:
+        """Takes the losses of the round from `start` on, and logs a mean if due."""
         step = start + len(losses)
         self._losses += losses
         self._progress.advance(step)

@@ -1,4 +1,8 @@
-"""Checks a site's data, description and policy as `join` does, with no coordinator."""
+"""Checks a site's data, description and policy as `join` does, with no coordinator.
+
+A site can thus find its mistakes, and read what would leave it, before the study
+begins. The run is planned as if all sites had this site's data, and nothing is sent.
+"""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -41,12 +45,14 @@ def rehearse_site(
 
     data, study = setup.open_alone(keep_scans)
     reading, values = describe_reading(data.fingerprint.preprocessing), list[str]()
-    if reading and scans:  # The scales and levels show a wrong unit or code.
+    # The columns' scales and categories let the user spot a wrong unit or coding.
+    if reading and scans:
         compare_sites({site: scans[site]}, scheme.data, values.append)
     parts = (
         describe_study(scheme, site, "the scheme", (data, study), policies.values()),
         reading,
-        *values[:1],  # Warnings follow, which need a second site to be true.
+        # Only the table is shown. The warnings after it would need a second site.
+        *values[:1],
         "this site's data fits the scheme, and nothing was sent",
     )
     return "\n\n".join(filter(None, parts))

@@ -1,4 +1,9 @@
-"""Opens a site's data for a served scheme, and agrees on statistics with the others."""
+"""Opens a site's data for a served scheme, and agrees on statistics with the others.
+
+The site first plans a *preview* of the study, as if all sites had its data, so that its
+user can see what would leave. After consent, it sends its scan and its summary. With
+the answers, it scales its rows as all sites do, and plans the real study.
+"""
 
 import contextlib
 from collections.abc import Callable, Mapping
@@ -37,13 +42,15 @@ class SiteSetup:
     Attributes:
         scheme: What the coordinator serves, which `policies` allow.
         site: The site's index.
-        root: The directory of its data.
-        policies: Its policies, by the path of their ledger.
-        has_own_policy: Whether one of them is not the scheme's.
+        root: The directory of the site's data.
+        policies: The site's policies, each by the path of the ledger that counts the
+            bytes sent under it.
+        has_own_policy: Whether the site has a policy of its own, beside any in the
+            scheme.
         note: Receives messages for the user.
         known_tokenizer: The digest of the coordinator's tokenizer, if it has one.
-        descriptions: Has the site's own description of its table, if there is one.
-        rules: Those of the format in which the run began.
+        descriptions: The site's own description of its table, if there is one.
+        rules: The rules for reading data of the run format in which the run began.
     """
 
     scheme: Scheme
@@ -63,9 +70,10 @@ class SiteSetup:
     def open_study(
         self, link: Link, ask_consent: Callable[[Preview, Any], None], salt: str
     ) -> tuple[Study, bool]:
-        """Returns the study, and whether its record has a change of this site's data.
+        """Returns the study, and whether a change of this site's data is on record.
 
-        Nothing is sent unless `ask_consent`, which also gets any scan, has returned.
+        Nothing is sent before `ask_consent` has returned. It gets the preview, and the
+        site's scan if there is one.
 
         Raises:
             DataError: If the data is unusable, or a policy forbids its use.
@@ -85,7 +93,8 @@ class SiteSetup:
             own = scan()
             show(self._preview(), own[self.site])
             scans = self._gather(link, protocol.Scan(own[self.site])).values
-            # A site that comes late has to scale its rows as the others do.
+            # The site's own scan is dropped in favour of the answer, since a site that
+            # comes late has to scale its rows as the others do.
             own[self.site] = None
             return [scans] * self._num_sites
 
@@ -105,27 +114,32 @@ class SiteSetup:
                 summaries.check_summary(value, scheme)
             except ValueError:
                 refuse("the use of malformed counts")
-        # All must keep the training counts of the start, but it evaluates its own rows.
+        # All sites must plan with the counts of training rows from the start of the
+        # run. The count of held-out rows concerns this site alone, so it is the current
+        # one.
         gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
-        # Again, since the coordinator's means and categories can make other cells.
+        # The policy is checked again, since the common means and categories can group
+        # the rows otherwise than the preview did.
         self._check(study)
         preflight(study.session, self.note, self._num_sites)
         return study, answer.has_changed
 
     def open_alone(self, gather: GatherResults) -> tuple[Dataset, Study]:
-        """Like `open_study`, as if all sites had this site's data. Sends nothing."""
+        """Opens the data and plans as if all sites had such data, and sends nothing."""
         data = self._open_data(gather, self.note)
         self._check(study := self._plan_alone(data))
         return data, study
 
     def _check(self, study: Study) -> None:
+        """Raises unless the policies allow the study's passes and its bytes."""
         limit_passes(study.session, self.root, self._list_policies())
         total = study.estimate_sent_bytes()
         check_run(study.session.scheme, self.policies.values(), total)
 
     def _list_policies(self) -> list[Policy]:
-        # The scheme must not lower the default of `rows`.
+        # A site without a policy of its own gets the default one, so that a policy in
+        # the coordinator's scheme cannot lower the minimum of `rows`.
         return [*self.policies.values(), *([] if self.has_own_policy else [Policy()])]
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
@@ -143,6 +157,7 @@ class SiteSetup:
             )
 
     def _preview(self) -> Preview:
+        """Returns the site's data and a study planned on it alone, if possible."""
         # A site may have too few classes to make a model of its own.
         with contextlib.suppress(DataError):
             data = self._open_data(gather_locally, no_log)
