@@ -12,9 +12,11 @@ from pathlib import Path
 
 from diamond.dsl.check.pretrained import locate_configs
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.homes import find_home, set_home_of_copies
 from diamond.runtime.storage.bucket_paths import is_copy, parse_url
 from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.system.notes import NoteFn
 
 
 def to_run_path(name: str | os.PathLike[str]) -> Path:
@@ -34,10 +36,18 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
     return find_copy(location) if location else to_local_path(name)
 
 
-def open_to_read(name: str | os.PathLike[str]) -> Path:
-    """Returns the local path of a run, after fetching its logs and checkpoint list."""
+def open_to_read(name: str | os.PathLike[str], warn: NoteFn = warn_user) -> Path:
+    """Returns the local path of a run, after fetching its logs and checkpoint list.
+
+    `warn` is told if this host has a later checkpoint than the run's bucket has.
+    """
     path = to_run_path(name)
     find_home(path).refresh()
+    if parse_url(name):
+        from diamond.runtime.buckets.unsent import describe_unsent
+
+        for message in describe_unsent(path):
+            warn(message)
     return path
 
 

@@ -11,6 +11,7 @@ some steps and then gets the latest. It writes in this order:
 """
 
 import contextlib
+import math
 import os
 import re
 import shutil
@@ -45,6 +46,7 @@ ROUND_SECONDS = 1.0
 LOG_SECONDS = 10.0  # Between two checkpoints, the logs are sent this often.
 # A run that has ended waits this long for a store that cannot be reached.
 PATIENCE_SECONDS = 600.0
+SILENT_SECONDS = 3.0  # A run that waits longer for its last upload says so.
 # This file tells all processes that save to this copy to stop, and why.
 LOST_FILE = ".lease-lost"
 # Only these files are deleted from the bucket when the copy lacks them. Diamond deletes
@@ -103,12 +105,18 @@ class Publisher:
         """Sends everything and ends all ranks' threads, or raises what prevents it."""
         self._is_closing = True
         self._wake.set()
+        url, due = self._bucket.url, time.monotonic() + SILENT_SECONDS
+        way_out = "if you stop now, the same command sends it later from this host"
+        # A store that has stalled fails only after minutes, which looks like a hang.
         while self._failing_since is None and not self._thread.done():
+            if time.monotonic() >= due:
+                self._note(f"sending the rest of the run to {url}; {way_out}")
+                due = math.inf
             time.sleep(0.01)
         if not self._thread.done():
             self._note(
                 f"waiting for the store for up to {PATIENCE_SECONDS / 60:.0f} minutes; "
-                f"what {self._bucket.url} lacks is only on this host's disk"
+                f"what {url} lacks is only on this host's disk; {way_out}"
             )
         self._thread.result()
 

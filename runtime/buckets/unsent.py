@@ -33,7 +33,7 @@ from diamond.runtime.buckets.uploader import (
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage import files
-from diamond.runtime.storage.bucket_paths import find_copies
+from diamond.runtime.storage.bucket_paths import find_copies, show_urls
 from diamond.runtime.storage.lock import read_clock
 from diamond.runtime.storage.run_layout import RUN_INFO_FILE, SENT_RECORD_FILE
 from diamond.runtime.system.background import run_in_background
@@ -107,6 +107,19 @@ def set_aside(folder: Path) -> Path | None:
     folder.rename(place)
     shutil.rmtree(place / PINS_FOLDER, ignore_errors=True)
     return place
+
+
+def describe_unsent(folder: Path) -> list[str]:
+    """Warns of each copy on this host with a later step than `folder`, its bucket's."""
+    _, *location = folder.relative_to(find_copies()).parts
+    latest = max(list_checkpoints(folder), default="")
+    paths = (x.joinpath(*location) for x in sorted(_find_unsent().glob("*")))
+    return [
+        f"{path} has {step}, which never reached {show_urls(folder)}: repeat the "
+        "command that trained it, on this host, to send it"
+        for path in paths
+        if (step := max(list_checkpoints(path), default="")) > latest
+    ]
 
 
 def _delete_copies(directory: Path) -> None:

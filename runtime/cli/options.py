@@ -11,8 +11,10 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.files import to_local_path
 from diamond.runtime.storage.visibility import is_listed
+from diamond.runtime.system.notes import as_warning
 
 
 class LocalPath(click.Path):
@@ -53,7 +55,7 @@ class RunToRead(LocalPath):
         """Returns the directory, or its local copy."""
         from diamond.runtime.assembly.homes import open_to_read
 
-        return open_to_read(value)
+        return open_to_read(value, lambda text: print_note(as_warning(text)))
 
 
 overrides = click.option(

@@ -291,6 +291,8 @@ def open_batches(
         ledger.runs = {name: wanted}
         ledger.promise = make_promise(scheme, policies.values(), ledger.promise)
     _describe_budget(data, sampling, wanted, note)
+    if not is_served:  # A site has been told before it gave its consent.
+        _describe_spending(name, wanted, policies, note)
     if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
         note(advice)
     # The run's own file comes last, so that a policy's refusal leaves it unused.
@@ -337,6 +339,20 @@ def _describe_budget(
         note(warning)
 
 
+def _describe_spending(
+    name: str, booking: Booking, policies: Mapping[Path, Policy], note: LogFn
+) -> None:
+    """Says how much of each policy's epsilon this run and the others have spent."""
+    for path, policy in policies.items():
+        if policy.epsilon is not None:
+            spent = read_ledger(locate_budget(path)).count_spent("epsilon", name)
+            note(
+                f"this run spends {booking.epsilon:g} of the policy's epsilon = "
+                f"{policy.epsilon:g}, and others have spent {spent:g}, as "
+                f"{locate_budget(path)} records"
+            )
+
+
 def _advise_on_crashes(
     scheme: Scheme, booking: Booking, saved_step: int, is_served: bool
 ) -> str | None:
@@ -362,7 +378,7 @@ def _advise_on_crashes(
         return None
     safe = (spare - ahead - reserved) // period * period
     advice = f"to survive one, set `checkpoint` to at most {safe}"
-    return (
+    return as_warning(
         f"{spare:,} steps are spare, and a crash uses up those since the last "
         f"checkpoint and up to {ahead + reserved:,} more: "
         f"{advice if safe > 0 else 'after one, the run may have to end early'}"

@@ -34,7 +34,7 @@ def wait_until_idle():
 
 
 def open_reader():
-    return CheckpointReader(open_to_read(URL) / "checkpoints", warn=pytest.fail)
+    return CheckpointReader(open_to_read(URL, print) / "checkpoints", warn=pytest.fail)
 
 
 def restore(reader):

@@ -53,6 +53,7 @@ def memory(tmp_path, monkeypatch):
     monkeypatch.setattr(clients, "connect", lambda *arguments: client)
     monkeypatch.setattr(clients, "read_clock", lambda *_: time.time(), raising=False)
     monkeypatch.setattr(publisher, "ROUND_SECONDS", 0.01)
+    monkeypatch.setattr(publisher, "SILENT_SECONDS", float("inf"))
     monkeypatch.setattr(lease, "LEASE_SECONDS", 0)
     return client
 

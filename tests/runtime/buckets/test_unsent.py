@@ -2,6 +2,7 @@ import contextlib
 import json
 import os
 import shutil
+import threading
 
 import pytest
 
@@ -147,7 +148,7 @@ def test_a_process_that_lives_on_keeps_what_it_has_not_sent(memory, monkeypatch,
             memory.store.put("run/run.lock", b'{"writer": "another"}')
         if cause == "interrupt":
             raise KeyboardInterrupt
-    open_to_read(URL)
+    open_to_read(URL, print)
     assert list_manifests() == [1]
 
 
@@ -211,3 +212,23 @@ def test_a_copy_for_another_endpoint_is_named_and_left(memory):
     [note] = notes
     assert "was saved for another endpoint" in note
     assert list_manifests() == [2, 3]
+
+
+def test_a_reader_is_told_of_a_newer_checkpoint_on_this_host(memory):
+    kill_a_run(memory)
+    start_a_command()
+    with pytest.warns(UserWarning, match="step-00000003, which never reached"):
+        open_to_read(URL)
+    with training(print):
+        pass
+    open_to_read(URL, pytest.fail)
+
+
+def test_a_run_that_waits_for_its_last_upload_says_so(memory, monkeypatch):
+    monkeypatch.setattr(publisher, "SILENT_SECONDS", 0)
+    notes, is_told = [], threading.Event()
+    with training(lambda text: (notes.append(text), is_told.set())) as save:
+        memory.before = lambda name: "checkpoints" in name and is_told.wait(5)
+        save(1)
+    [note] = notes
+    assert note.startswith(f"sending the rest of the run to {URL}; if you stop")

@@ -353,3 +353,11 @@ def test_a_sweep_stays_within_its_policy(call):
     Path("a.diamond").write_text(text + "\npolicy { epsilon = 9; delta = 1e-4 }")
     [found] = json.loads(call("sweep a.diamond --trials 3 --no-prune --format json")[1])
     assert (found["privacy"]["epsilon"], found["privacy"]["trials"]) == (9, 3)
+
+
+def test_a_run_says_what_it_leaves_of_a_policys_epsilon(start):
+    start("first").batch_at(0)
+    start("second", notes=(notes := []))
+    [note] = (x for x in notes if "site.diamond.budget" in x)
+    assert note.startswith("this run spends 3 of the policy's epsilon = 7, and others")
+    assert "have spent 3, as " in note
