@@ -92,25 +92,28 @@ class ScannedTable(NamedTuple):
     Attributes:
         config: Table settings: files, column roles and batch size.
         options: The root directory, the seed, the model and the loss of the run.
-        blocks: The blocks of rows of all files. They show only the rows that are in
-            use.
+        blocks: The blocks of rows of all files. Reading them gives only the rows that
+            are in use.
         layout: Input and target columns.
         split: Selection of the held-out rows.
         stats: Column statistics of this table alone.
         reading: How the text in the files is parsed into numbers, times and names.
-        roles: The reader of the event, offset and cluster columns of a regression.
+        roles: The reader of the further columns that a statistical model needs, such as
+            the events of survival data (`rows/roles.py`).
         is_large: Whether the table is streamed.
-        limit: The most distinct values that a category may have. It also tells how the
-            model takes categories: one-hot (`MAX_CATEGORIES`), as indices
-            (`MAX_CODES`), or hashed (`HASHED`).
+        limit: The most distinct values that a categorical column may have. The constant
+            that it equals also tells how the model takes categories: one-hot
+            (`MAX_CATEGORIES`), as indices (`MAX_CODES`), or hashed (`HASHED`).
         text: The column of free text with its tokenizer, if there is one. It has no
             statistics.
         cohort: All rows of the files, with the rules by which some were left out.
-        unmatched: An error message for each value that the scheme names and no row has.
-            The error is raised only if no other site has the value either.
-        declarations: The orders that the files declare for the values of categories.
-        min_rows: The fewest rows that a count may cover if it is to leave the site. The
-            site's policy, which limits what may leave it, sets this number.
+        unmatched: An error message for each value that the scheme names, as in a
+            condition on rows, but that no row has. The error is raised only if no other
+            site has the value either.
+        declarations: The orders that the files store for the values of categorical
+            columns, as an R factor does.
+        min_rows: The smallest count, other than 0, that may be sent to other sites. The
+            site's policy sets this number.
         is_withheld: Returns whether the policy forbids telling others a given count.
     """
 
@@ -182,8 +185,10 @@ class ScannedTable(NamedTuple):
     def orders_levels(self) -> bool:
         """Whether categories and classes are ordered as `rows/levels.py` describes.
 
-        They are if the scheme states an order, or if the model compares each value with
-        the first, as a regression does. Otherwise they sort as text.
+        That order is used if the scheme states one, with `levels` or by naming the
+        positive class in `event_class`. It is also used if the model takes a column's
+        first value as its baseline, as a regression does. Otherwise the values sort as
+        text.
         """
         is_stated = bool(self.config.levels) or self.config.event_class is not None
         has_references = find_model_entry(self.options.model).has_references
@@ -198,7 +203,8 @@ class ScannedTable(NamedTuple):
         that a value which they lack does not exist.
 
         Raises:
-            DataError: If they are whole, and no row has a value that the scheme names.
+            DataError: If the statistics cover all sites, and no row has a value that
+                the scheme names.
         """
         if is_whole and self.unmatched:
             raise DataError(self.unmatched[min(self.unmatched)])
@@ -211,9 +217,10 @@ class ScannedTable(NamedTuple):
     def iter_events(self, classes: Sequence[Any]) -> Iterator[NDArray[Any]]:
         """Yields for each block an array with each row's number of events.
 
-        An event is a 1 in the `event` column of survival data, a count in the target of
-        a Poisson model, or the positive one of two `classes` in a logistic regression.
-        For other models nothing is yielded.
+        In survival data, a row has one event unless its `event` column says that it was
+        censored. In a Poisson model, the target is the number of events. In a logistic
+        regression, a row has one if it is in the positive one of the two `classes`. For
+        other models nothing is yielded.
         """
         entry, target = find_model_entry(self.options.model), self.layout.target
         events, baseline = classes[-1:], getattr(self.options.model, "baseline", None)
@@ -224,14 +231,14 @@ class ScannedTable(NamedTuple):
                 yield read_events(block, self.config)
             elif entry.amount == "count":
                 counts = read_numbers(block.read_column(target), np.float64)
-                # Counts that are not finite are refused later, when the rows are
-                # encoded.
+                # Counts that are not finite can be taken as 0 here, since they are
+                # refused later, when the rows are encoded.
                 yield np.nan_to_num(counts, posinf=0, neginf=0)
             elif entry.has_references and len(classes) == 2:
                 yield mark_values(block, target, events)
 
     def _count_flow(self, classes: Sequence[Any]) -> Flow:
-        """Counts the rows that were read, left out, held out and trained on."""
+        """Counts the rows that were left out, held out and trained on, for reports."""
         num_rows, num_train = self.stats[:2]
         counts = {"held_out": num_rows - num_train, "used": num_train}
         counts |= self.cohort.left_out
@@ -253,8 +260,8 @@ class ScannedTable(NamedTuple):
         if is_study and not self.blocks[0].file.rules.lacks_cohorts:
             flow = self._count_flow(reader.class_encoding.values)
             reader.fingerprint = replace(reader.fingerprint, flow=[flow])
-        # The class indices are of no use in learning by sums, whose results show the
-        # classes by name.
+        # The log tells the user which index each class has. Learning by sums needs no
+        # such line, since its results show the classes by name.
         if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
         if self.blocks[0].file.rules.guesses_types:
@@ -279,7 +286,10 @@ class ScannedTable(NamedTuple):
         )
 
     def make_row_reader(self) -> Callable[[int], str]:
-        """Returns a function from a row's index to a text that equal rows share."""
+        """Returns a function that maps a row's index to a text, to find duplicates.
+
+        Rows with equal values have the same text.
+        """
         return make_row_reader(self.blocks)
 
 
@@ -303,7 +313,8 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     text = open_text_column(config, find_folder(model, root))
     blocks, reading = open_table(config, options)
     blocks = make_exact(blocks) if is_exact else blocks
-    # A table of ratings has other columns, such as times, which `factors` cannot use.
+    # The recommender model `factors` takes only the two categorical columns of user and
+    # item. Other columns, such as times, must not become inputs by default.
     chosen = replace(config, inputs=config.categories) if has_codes else config
     layout = choose_columns(blocks, chosen, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
@@ -311,7 +322,8 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     blocks, cohort = choose_rows(blocks, config, layout, options)
     if options.is_private:
         refuse_close_calls(cohort.blocks, cohort.ranges, config)
-    # Without the rows that were left out, the targets may all be class indices.
+    # The columns are chosen again, because the remaining targets may all be class
+    # indices although some in the rows that were left out were not.
     if cohort.left_out:
         layout = choose_columns(blocks, chosen, loss)
     is_guessed = blocks[0].file.rules.guesses_types
@@ -320,8 +332,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     if text:
         text = text.survey(blocks, config, log, root)
         num_bytes += num_rows * text.row_bytes
-    # A category takes one number for each row in memory. The categories are held
-    # against the limit separately from the other columns.
+    # In memory, a categorical column takes one 4-byte index for each row. The table is
+    # streamed if either these indices or the other columns exceed `MAX_IN_MEMORY_BYTES`
+    # by themselves.
     category_bytes = 0 if is_guessed else num_rows * 4 * len(layout.categories)
     check_logarithms(blocks, layout.numbers, model)
     roles = RoleReader(config, (), "time" if config.event else entry.amount)
@@ -361,9 +374,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
 def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
     """Yields what a run of format 1 reads wrongly, as phrases for a warning.
 
-    Such a run began under an early release, and keeps that release's way of parsing
-    (`data/old_formats.py`). The faults are found by reading the files again by the
-    current rules.
+    A run whose directory began in format 1 was started by the first release, and keeps
+    that release's way of parsing (`data/old_formats.py`). The faults are found by
+    reading the files again by the current rules.
     """
     try:
         new = scan_table(

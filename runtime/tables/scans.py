@@ -22,7 +22,8 @@ from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.source import ScanFormat
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
-# Features and weights are read as float32, which bounds each value and their sums.
+# Features and weights are read as float32, so no real value exceeds `MAX_VALUE`, and no
+# sum exceeds `MAX_SUM`. A scan with larger numbers is refused.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
 
@@ -107,10 +108,11 @@ class Remarks(NamedTuple):
     """What a site says of the values that the scheme or its own files name.
 
     Attributes:
-        unmatched: The numbers of the values that the scheme names and the site's rows
-            lack. `find_unmatched` in `rows/cohort.py` numbers them alike at all sites.
-        declarations: The orders that the site's files declare for the values of
-            categories (`rows/levels.py`).
+        unmatched: Which of the values that the scheme names, as in its conditions on
+            rows, are in none of the site's rows. Each is given by its index among all
+            such values, which is the same at all sites (`rows/cohort.py`).
+        declarations: The orders that the site's files store for the values of
+            categorical columns, as an R factor does (`rows/levels.py`).
     """
 
     unmatched: Sequence[int] = ()
@@ -118,13 +120,14 @@ class Remarks(NamedTuple):
 
 
 class Profile(NamedTuple):
-    """What a site says of its columns so that other units or codes show up.
+    """A summary of a site's columns, which reveals if sites use different units.
 
     Attributes:
         gaps: The percentage of missing values in each column that has any. It is None
             if the site's policy withholds the figure.
         scales: The rounded mean and standard deviation of each numeric column, with
-            outliers clipped. A column is absent if too few rows stand behind them.
+            outliers clipped. A column is absent if the two figures would be computed
+            from too few rows.
     """
 
     gaps: Mapping[str, int | None] = {}
@@ -157,7 +160,8 @@ def lists_to_tuples(value: Any) -> Any:
 def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
     """Returns the columns that hold measurements, and so may differ in their unit.
 
-    These are the scalar inputs, a numeric target, and any `exposure` column.
+    These are the scalar inputs, a numeric target, and the `exposure` column of a
+    regression, such as each row's time at risk.
     """
     widths = zip(layout.numbers, layout.widths, strict=True)
     roles = "" if layout.has_classes else layout.target, exposure
@@ -167,8 +171,8 @@ def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
 def check_scan(value: Any) -> None:
     """Raises a `ValueError` unless `value` is a scan that can be merged.
 
-    The value comes from another site and is not trusted, so the message quotes nothing
-    from it.
+    The value comes from another site and could contain anything, such as terminal
+    escape codes, so the error message quotes no text from it.
 
     Example:
         >>> layout = [["age"], [0], [], "cost", False, False]
@@ -194,7 +198,9 @@ def check_scan(value: Any) -> None:
         if check_count(num_train) > check_count(num_rows):
             raise ValueError("more training rows than rows")
         _check_number(weight, 0, MAX_SUM)
-        most = max(num_train, weight * (1 + 1e-6))  # Sums of weights are rounded.
+        # A count is at most the number of rows, or their total weight plus a margin for
+        # rounding.
+        most = max(num_train, weight * (1 + 1e-6))
         ranges = (0, most), (-MAX_VALUE, MAX_VALUE), (0, MAX_SUM)
         for values, (lowest, highest) in zip(moments, ranges, strict=True):
             for each in _check_list(values, width if moments[0] else 0):
@@ -265,7 +271,7 @@ TABLE_SCANS = ScanFormat(check_scan, compare_layouts)
 
 
 def _describe_roles(layout: ColumnLayout) -> dict[str, str]:
-    """Returns a phrase such as "a category" for each column, by its folded name."""
+    """Returns a phrase such as "a category" for each column, by its caseless name."""
     numbers, widths, categories, target, has_classes, has_text = layout
     roles = dict.fromkeys(categories, "a category")
     for name, width in zip(numbers, widths, strict=True):

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from diamond.runtime.data.dataset import fold_name
 
 Value = str | float | bool
-# This pattern takes a point or a comma as the decimal mark. It excludes `1,000`, which
-# may be one or a thousand.
+# This pattern takes a point or a comma as the decimal mark. It does not match `1,000`,
+# which may mean one or a thousand, so that name is not taken as any number.
 NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+|\d+,(?!\d{3}$)\d+)(e[+-]?\d+)?")
 MIDNIGHT = re.compile(r" 00:00:00(\.0+)?$")
 
@@ -38,12 +38,15 @@ def make_sort_key(name: str) -> tuple[bool, float, str, str]:
 
 
 def list_meanings(name: str) -> set[Value | None]:
-    """Returns the values that a name can stand for: its text, number and date."""
+    """Returns what a name can stand for: itself, a number, or a date at midnight."""
     return {name, parse_number(name), MIDNIGHT.sub("", name)}
 
 
 def normalize_value(value: Value) -> Value:
-    """Converts a text to Unicode's composed form, which names in columns have too."""
+    """Converts a text to Unicode's composed form (NFC).
+
+    The names in columns are read in that form, so an `é` matches however it was typed.
+    """
     return unicodedata.normalize("NFC", value) if isinstance(value, str) else value
 
 

@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable
 def select_columns(patterns: Iterable[str], names: Collection[str]) -> list[str]:
     """Returns the names that match any pattern, in the order of the patterns.
 
-    A pattern that matches no name exactly is tried again regardless of case.
+    Case matters at first. A pattern that then matches no name is tried again regardless
+    of case.
     """
     matches = []
     for pattern in patterns:

@@ -3,14 +3,16 @@
 `blocks` is the model's list of repeated layers, such as those of a transformer. The
 more regularly the code uses them, the more Diamond can do:
 
-- If the code calls each block, `remat` can recompute the block's activations in the
-  backward pass.
+- If the code calls each block, the setting `remat` can recompute the block's
+  activations in the backward pass.
 - If it also passes one value through equal blocks in turn, the blocks can be compiled
-  as one loop, which is faster to compile.
+  as one loop, which takes less time than compiling each of them.
 - If it also reads the blocks' parameters in no other way, the loop can fetch each
-  block's parameters only when they are needed, as ZeRO-3 and `offload = parameters` do.
+  block's parameters only when they are needed, from other devices under ZeRO-3, or from
+  the host's memory under `offload = parameters`.
 
-`route_blocks` tries the most regular form first, and falls back to separate blocks.
+`route_blocks` tries the loop first, if the run would gain from one, and falls back to
+calling the blocks one by one.
 """
 
 from collections.abc import Callable, Sequence
@@ -59,7 +61,8 @@ def route_blocks(
 ) -> FunctionalModule:
     """Returns the model with its blocks looped or recomputed, where the loss allows.
 
-    The result's `block_use` records what is possible, or else what prevents it.
+    The result's `block_use` records whether a loop can fetch the blocks' parameters as
+    it goes, and if not, why.
 
     Raises:
         ValueError: If `remat` would have no effect.
@@ -85,11 +88,13 @@ def route_blocks(
             return chained._replace(block_use=use._replace(is_deep=wants_loop))
         except NoLoopError as error:
             reason = str(error)
-        # The user's code gets a placeholder for a block's output, and may fail on it in
-        # any way.
+        # While the blocks are gathered into a loop, a call of one returns a placeholder
+        # and not an array. Code that computes with the placeholder may raise any
+        # exception, which only means that no loop is possible.
         except Exception:
             reason = "the model does more with them than `x = block(x, ...)` in turn"
-    # A fault of the user's code is raised here, and is not blamed on the loop.
+    # The loss is now traced without the loop. A real bug in the user's code, which the
+    # `except` above would have hidden, is thus raised here.
     try:
         traced = _trace(lambda p, batch: loss(unrolled.merge(p), batch), *arguments)
     except (NoLoopError, jax.errors.UnexpectedTracerError) as error:
@@ -114,7 +119,8 @@ def route_blocks(
 
 def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
     traced = jax.make_jaxpr(function)(*arguments)
-    # JAX takes an array that has escaped from an inner trace for a constant.
+    # If a block stores an array during an inner trace, such as the loop's, and the
+    # model reads it afterwards, JAX raises no error but lists it among the constants.
     if any(isinstance(x, jax.core.Tracer) for x in traced.consts):
         raise NoLoopError("a block stores an array that the model reads later")
     return traced
@@ -137,9 +143,10 @@ def _probe(
     """Finds out whether the loop could supply the blocks' parameters by itself.
 
     The loss is traced with a loop that gets zeros in place of those parameters. If the
-    loss still reads the real ones, it uses them outside the loop. The other layers are
-    replaced by zeros once the loop has ended, which reveals those that are needed only
-    after the blocks.
+    loss still reads the real ones, it uses them outside the loop. The parameters of the
+    other layers are also replaced by zeros, once the loop has ended. If the real ones
+    of a layer are then never read, that layer is needed only after the blocks, and can
+    be fetched late.
 
     Raises:
         NoLoopError: If the blocks cannot be a loop at all.
@@ -157,15 +164,18 @@ def _probe(
         known = set(map(id, jax.tree.leaves((params, zeros))))
 
         def feed(blocks: Sequence[Params]) -> BlockFeed:
-            # Parameters from the loop would replace any changes that the loss has made
-            # to the model's own, so check that it has made none.
+            # The loss may have modified the model's parameters before it calls the
+            # model. A loop that supplies the stored ones would undo that, so this
+            # checks that the model still has the very arrays that it was given.
             held = jax.tree.leaves(nnx.state(module, nnx.Param))
             are_untouched.append(
                 get_opaque_trace_state(convention="nnx") == level
                 and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
                 and known.issuperset(map(id, held))
             )
-            # Inside a user's `jit`, zeros would stay in the cached trace.
+            # If that check has failed, the real parameters are used. The call may be
+            # inside the user's own `jit`, whose cached trace would keep the zeros for
+            # training.
             if not all(are_untouched):
                 return make_feed(blocks)
             return BlockFeed(
@@ -180,7 +190,9 @@ def _probe(
             return x
 
         modules = [model.merge(params)]
-        if fns := model.variables:  # Training may take other paths than evaluation.
+        # A model with state, such as batch statistics, may run other code in training
+        # than in evaluation, so both modes are traced.
+        if fns := model.variables:
             indices = jnp.arange(len(jax.tree.leaves(batch)[0]), dtype=jnp.uint32)
             variables = make_zeros(trace_init(fns.init))
             modules.append(fns.merge(params, variables, indices, ()))

@@ -1,12 +1,14 @@
 """Combines the optimizers of the groups in `train.groups` into one optimizer.
 
-A group selects parameters by patterns of their paths. It can freeze them, give them
-their own optimizer, or multiply their updates by its `rate`.
+Each group in the scheme's `train.groups` selects parameters by patterns of their paths.
+It can freeze them, give them their own optimizer, or multiply their updates by its
+`rate`.
 
-Patterns always match the paths of separate blocks, such as `blocks/3/mlp/up/kernel`.
-Pipeline parallelism *stacks* the blocks, and keeps that parameter in one row of the
-array `blocks/mlp/up/kernel`. An array has a single optimizer, so its rows can differ
-only in `rate`.
+A model's *blocks* are its repeated layers. A pattern always refers to a parameter by a
+path that has the block's number, such as `blocks/3/mlp/up/kernel`. Pipeline parallelism
+*stacks* the blocks, and keeps that parameter in one row of the array
+`blocks/mlp/up/kernel`. An array has a single optimizer, so groups can give stacked
+blocks different rates, but cannot freeze only some or give them different optimizers.
 """
 
 from collections.abc import Callable
@@ -76,23 +78,31 @@ class ParamGroups:
             raise_findings([finding])
 
     def _label(self, group: Group) -> int:
-        """Returns the key of a group's optimizer, which checkpoints store.
+        """Returns the key under which the state of a group's optimizer is kept.
 
         The key is False for frozen parameters, True for the default optimizer, and 2 or
-        more for an optimizer that a group names.
+        more for an optimizer that a group names. Checkpoints store these keys, so they
+        must not change.
         """
         if group.optimizer is None:
             return not group.frozen
         return 2 + [x.optimizer for x in self._train.groups].index(group.optimizer)
 
     def map(self, read: Callable[[Group], Any], params: Params) -> Any:
-        """Returns `read(group)` for each leaf of the parameters, or of some of them."""
+        """Returns a tree like `params`, with `read(group)` for each leaf's group.
+
+        `params` may be a part of the model's parameters.
+        """
         return jax.tree.map_with_path(
             lambda keys, _: read(self._groups[format_path(keys)][0]), params
         )
 
     def partition(self, rest: Optimizer, build: Callable[[Call], Optimizer]) -> Any:
-        """Returns one optimizer that applies each group's own, or else `rest`."""
+        """Returns an optimizer that updates each group with the group's optimizer.
+
+        `build` makes that optimizer from its term in the scheme. Parameters that are
+        not frozen and have no optimizer of their own get `rest`.
+        """
         parts: dict[Any, Optimizer] = {True: rest, False: optax.set_to_zero()}
         labels = {self._label(group): group for group, *_ in self._groups.values()}
         parts |= {key: build(x.optimizer) for key, x in labels.items() if x.optimizer}
@@ -128,7 +138,7 @@ class ParamGroups:
         return Optimizer(init, update)
 
     def describe(self) -> str:
-        """Returns the text of `diamondc explain` on each group's parameters."""
+        """Returns the lines of `diamondc explain` that list each group's parameters."""
         lines = ["groups of parameters"]
         others = {
             Group(()): "others, trained",

@@ -2,9 +2,10 @@
 
 Tensor and sequence parallelism leave each device with only some of the classes or
 tokens of a model's outputs. A built-in loss can work on such a shard. A user's loss
-expects whole outputs, so it gets a stand-in for the model that selects the device's
-tokens and gathers the outputs. The stand-in also collects the load-balancing penalty of
-a mixture of experts.
+expects whole outputs, so it gets a stand-in for the model that runs the real model on
+this device's share of the tokens, and gathers the outputs from all devices. For a
+mixture of experts, the stand-in also collects the load-balancing penalty, which is then
+added to the loss.
 """
 
 from collections.abc import Callable
@@ -39,7 +40,8 @@ class Objective(NamedTuple):
         accepts_shards: Whether the loss works on a device's own tokens and classes. Any
             other loss gets whole examples, and the whole outputs for them.
         may_factor: Whether the loss accepts `FactoredLogits`, which are the last
-            features and the output matrix before they are multiplied.
+            features and the output matrix before they are multiplied. Such a loss need
+            not hold the logits of all tokens at once.
     """
 
     loss: Callable[[ModelAxes], LossFn]
@@ -55,14 +57,17 @@ class Objective(NamedTuple):
         return axes.sequence.select_tokens(x)
 
     def apply_head(self, module: Any, features: jax.Array) -> Any:
-        """Returns the logits of a built-in transformer, as the loss takes them."""
+        """Returns a built-in transformer's logits, in the form that the loss takes.
+
+        That is the whole logits, this device's shard of them, or `FactoredLogits`.
+        """
         if not self.accepts_shards:
             return module.gather_logits(features)
         head = module.factor_logits if self.may_factor else module.compute_logits
         return head(features)
 
     def compute(self, module: Any, batch: Batch, axes: ModelAxes = UNSHARDED) -> Any:
-        """Returns the training loss, plus any experts' load-balancing penalty."""
+        """Returns the training loss, plus the load-balancing penalty of any experts."""
         examples, loss = dict(batch), self.loss(axes)
         groups = examples.pop(ROUTING_GROUPS, [None])[0]
         is_plain = axes == UNSHARDED and not isinstance(module, MixtureModule)
@@ -94,11 +99,14 @@ def make_objective(
         train: Training settings. Under bf16, inputs are rounded but targets are not.
         loss: The user's loss, or None.
         inputs: The arrays of a batch that `train.loss` passes to the model.
-        num_outputs: Output width of the unsharded model, if `tensor` may shard it.
+        num_outputs: Output width of the unsharded model, if tensor parallelism may
+            split the outputs among devices.
     """
     casts = make_precision_casts(train.precision)
     if loss is not None:
-        # The inputs and the targets of a user's loss cannot be told apart.
+        # Diamond cannot tell which arrays of a batch a user's loss takes as inputs and
+        # which as targets, so all floating-point arrays are rounded to bf16, even the
+        # targets.
         if train.precision == "bf16":
             casts = casts._replace(batch=round_to_bf16)
         return Objective(lambda axes: loss, casts)

@@ -2,9 +2,10 @@
 
 A pipeline needs the computation before the model's repeated blocks (`embed`), that of
 one block (`block`), and the rest up to the loss (`head_loss`). The loss, however, is
-one function that calls the whole model. So it is run with stand-ins for the model: once
-to capture the arguments of that call, a `ModelCall`, and once more with the finished
-outputs.
+one function that calls the whole model. So the loss is run twice, each time with a
+stand-in for the model. The first stand-in captures the arguments of that call, a
+`ModelCall`, which the pipeline then takes through its stages. The second returns the
+pipeline's outputs, from which the loss computes its value.
 """
 
 from collections.abc import Callable
@@ -26,7 +27,7 @@ from diamond.runtime.tasks.objective import Objective
 
 
 class Stages(NamedTuple):
-    """The parts of a model in a pipeline. Each call passes them their weights.
+    """The parts of a model in a pipeline. They get their parameters at each call.
 
     Attributes:
         ends: All layers outside the blocks.
@@ -34,7 +35,8 @@ class Stages(NamedTuple):
         embed: Maps the module `ends` and the model's arguments to the input of the
             first block.
         head: Maps `ends` and the output of the last block to the model's output.
-        find_arguments: Maps the `ModelCall` to what a block gets beside its input.
+        find_arguments: Maps the `ModelCall` to a block's further arguments, such as
+            which document each token belongs to.
         balance: The weight of each block's load-balancing loss in a mixture of experts,
             or None for other models.
     """
@@ -56,17 +58,17 @@ def make_stage_parts(
 ) -> PipelineParts:
     """Returns a pipeline's functions, for a loss that calls the model exactly once.
 
-    `remat` says what a block recomputes in the backward pass. `axes` are the groups of
-    devices that shard the model within a stage, and batch statistics are averaged over
-    the mesh axes `statistics_axes`.
+    `remat` says which activations a block recomputes in the backward pass. `axes` are
+    the groups of devices that shard the model within a stage, and batch statistics are
+    averaged over the mesh axes `statistics_axes`.
     """
     loss, casts = objective.loss(axes), objective.casts
 
     def run(part: Any, params: Params, variables: Params, batch: Batch, fn: Any) -> Any:
         """Calls `fn` on the module of `part`, and returns its result and variables.
 
-        Variables are state such as batch statistics. With them, the module is in
-        training mode.
+        Variables are state that no gradient updates, such as batch statistics. If they
+        are given, the module runs in training mode, and their new values are returned.
         """
         if variables is None or (fns := part.variables) is None:
             return fn(part.merge(params)), variables
@@ -74,7 +76,8 @@ def make_stage_parts(
         return fn(module), {**variables, **fns.read(module, variables)}
 
     def embed(params: Params, variables: Params, batch: Batch) -> Any:
-        # The loss may preprocess the batch, so the model's inputs are taken from it.
+        # The loss may preprocess the batch, so the model's inputs are taken from the
+        # loss's call of the model, and not straight from the batch.
         call = find_model_call(loss, casts.batch(batch))
         state = casts.params(params), variables, batch
         return run(stages.ends, *state, lambda ends: stages.embed(ends, call))
@@ -82,8 +85,9 @@ def make_stage_parts(
     def block(params: Params, variables: Params, x: jax.Array, batch: Batch) -> Any:
         arguments = stages.find_arguments(find_model_call(loss, casts.batch(batch)))
         state = casts.params(params), variables, batch
-        # The module is built inside the recomputed function, so that the changes to its
-        # variables are ordinary outputs.
+        # The module is built inside the function that `remat` recomputes, because such
+        # a function may not modify outside objects. The new values of the module's
+        # variables can then be returned as ordinary outputs.
         y, updated = checkpoint_block(
             lambda x: run(stages.block, *state, lambda m: m(x, *arguments)), remat
         )(x)

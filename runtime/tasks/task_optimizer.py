@@ -4,12 +4,13 @@ The optimizer is put together in up to three layers:
 
 1. Each group of parameters gets its own optimizer, or is frozen (`groups.py`).
 2. If a pipeline has stacked the model's blocks into single arrays, an optimizer that
-   expects separate blocks is mapped over them.
-3. The updates are multiplied by the groups' rates.
+   expects separate blocks is applied to each block's row of those arrays, with `vmap`.
+3. Each group's updates are multiplied by its `rate`, a factor that the scheme sets.
 
-An optimizer from Python is *opaque*: only tracing it shows what it does. Beside the
-optimizer, `OptimizerTraits` tell the compiler what is known of it, and how to rebuild
-it for sharded parameters or other hyperparameters.
+An optimizer that the user supplies in Python is *opaque*: the scheme does not say what
+it does, and the compiler must trace it to find out. Beside the optimizer,
+`OptimizerTraits` tell the compiler what is known of it, and how to rebuild it for
+sharded parameters or other hyperparameters.
 """
 
 import functools
@@ -71,7 +72,8 @@ def make_optimizer(
             f"`muon` cannot train beside an optimizer from Python{NOT_BUILT}: name "
             "built-in optimizers for all groups and in `train`"
         )
-    # A user's optimizer is written for separate blocks, not for stacked ones.
+    # A user's optimizer is written for separate blocks, so it is applied to each row of
+    # the stacked arrays by itself. The same is done when `adapt` trains LoRA adapters.
     is_by_blocks = num_stacked and (is_opaque or train.adapt) and not joins_shards
 
     def join(
@@ -123,14 +125,17 @@ def make_optimizer(
 def expose_optimizer(task: Task, scheme: Scheme) -> Task:
     """Adapts a task's optimizer to the settings that need to look into it.
 
-    Muon must leave embedding tables that are sharded by rows to Adam. A period of
-    averaging that follows the learning rate needs the schedule. Population-based
-    training needs hyperparameters that each member can set for itself.
+    There are three such settings. If embedding tables are sharded by rows, the Muon
+    optimizer must update them with Adam, as it does other embeddings. If the number of
+    steps between exchanges adapts to the learning rate, the compiler needs the rate's
+    schedule. In population-based training, each member needs its own hyperparameters,
+    so they move into the optimizer's state.
     """
     rate = find_rate_schedule(scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):
-        # Muon leaves a parameter to Adam if one of its dims is named `vocab`.
+        # Muon updates a parameter with Adam if one of its dims is named `vocab`, so the
+        # optimizer is rebuilt with that name on the tables' rows.
         if traits.for_shards and traits.rebuild:
             dims = name_table_dims(task, rows)
             build = functools.partial(traits.rebuild, dims=dims)

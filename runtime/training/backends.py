@@ -63,9 +63,10 @@ class MeshEngine(Backend):
         self.devices = list(program.mesh.devices.flat)
 
     def prepare(self, batch: Batch) -> Any:
-        # If embedding tables are sharded by rows, a batch may need more rows from one
-        # device than there is room for. Sharding the batch ahead of its step finds that
-        # out while the run can still save the earlier steps.
+        # If embedding tables are sharded by rows, devices send each other the rows that
+        # a batch looks up, in buffers of a fixed size. A batch may need more rows than
+        # fit. Sharding the batch ahead of its step raises that error while the run can
+        # still save the earlier steps.
         return self.core.shard(batch) if self.core.plan.tables else batch
 
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
@@ -80,8 +81,8 @@ class MeshEngine(Backend):
     def _find_equal_axis(self, state: State) -> str | None:
         """Returns the mesh axis of the sites if their models are now equal, or None.
 
-        An evaluation then need not average the models, which would send them to each
-        other.
+        An evaluation normally averages the sites' models first, which sends them
+        between the sites. It can skip that if they are equal.
         """
         scheme = self.core.scheme
         axis = find_site_axis(scheme)
@@ -99,7 +100,8 @@ class MeshEngine(Backend):
         if not is_resharded(saved, meta):
             return None
         program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
-        # The old plan is that of the current model on the checkpoint's mesh.
+        # To convert a checkpoint, its sharding must be known. That is found by planning
+        # the current model for the mesh and the parallelism of the saved scheme.
         scheme = replace(
             program.scheme,
             mesh=saved_scheme.mesh,
@@ -157,13 +159,16 @@ def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
         return True
     dim = loose_axes.index(axis)
     is_equal = jax.jit(lambda x: (x.min(dim) == x.max(dim)).all())
-    # The parameters are moved to the device one at a time, as they may be offloaded to
-    # the host for lack of memory.
+    # The parameters may be offloaded to the host because they do not all fit on the
+    # device, so they are moved there one at a time.
     return all(is_equal(move(x, DEVICE)) for x in jax.tree.leaves(params))
 
 
 class NumpyEngine(Backend):
-    """Takes training steps with the NumPy reference, which sends and logs no bytes."""
+    """Takes training steps with the NumPy reference engine.
+
+    Nothing is sent between devices, so the run's metrics have no counts of bytes.
+    """
 
     core: ReferenceEngine
 

@@ -1,8 +1,9 @@
 """Builds the engine that takes a run's steps, from a backend and its wrappers.
 
 The backend computes a step, with the compiled program or with the NumPy reference
-(`backends.py`). Each feature that acts between two steps, such as the selection of a
-population, wraps it. The training loop sees only the outermost wrapper.
+(`backends.py`). Each feature that acts between two steps, such as replacing the worst
+members of a population, is an engine that wraps the backend or another wrapper. The
+training loop sees only the outermost wrapper.
 """
 
 from collections.abc import Callable
@@ -34,12 +35,15 @@ BACKENDS: dict[str | None, Callable[[Session, LogFn], Backend]] = {
 
 
 def open_engine(session: Session, note: LogFn = no_log) -> Backend:
-    """Returns the engine that a session was opened for. All processes must call it."""
+    """Returns the backend that the session names, with its wrappers.
+
+    All processes of the run must call this function.
+    """
     return wrap_engine(session, BACKENDS[session.engine](session, note), note)
 
 
 def wrap_engine(session: Session, engine: Backend, note: LogFn = no_log) -> Backend:
-    """Adds to a backend all that the session's scheme does between steps."""
+    """Wraps a backend in each feature of the scheme that acts between steps."""
     scheme, peers = session.scheme, session.peers
     engine = session.method.wrap(session, engine, note)
     if adaptive := find_adaptive_period(scheme):

@@ -1,8 +1,9 @@
 """Runs a *trial*, which is one of many trainings in a process.
 
-`sweep`, `compare --to` and `plan --measure` all train through `run_trial`. A trial
-whose settings make it fail or diverge does not end the command: the failure becomes its
-`Outcome`. Trials that differ only in hyperparameters can share one compiled program.
+The `diamondc` commands `sweep`, `compare --to` and `plan --measure` try several schemes
+or settings, and all train them through `run_trial`. A trial whose settings make it fail
+or diverge does not end the command: the failure becomes its `Outcome`. Trials that
+differ only in hyperparameters can share one compiled program.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -34,13 +35,16 @@ Status = Literal["paused", "finished", "pruned", "diverged", "failed"]
 
 
 class Outcome(NamedTuple):
-    """How a trial ended. It holds no exception, whose traceback would hold the state.
+    """How a trial ended.
+
+    It stores no exception, since the traceback would keep the trial's arrays in memory.
 
     Attributes:
-        status: The way in which it ended. A trial that reaches its target is
-            `finished`.
-        points: Pairs of a step and a held-out value. The last value is the trial's
-            score.
+        status: The way in which the trial ended. It is `finished` if it reached its
+            last step or the metric value that it aimed at, `pruned` if a sweep gave it
+            up as unpromising, and `paused` if it can be continued.
+        points: Pairs of a step and the held-out metric at that step. The last value is
+            the trial's score.
         reason: Why it failed or diverged.
         failure: The kind of error with which `diamondc run` would have ended.
     """
@@ -51,7 +55,7 @@ class Outcome(NamedTuple):
     failure: type[Failure] | None = None
 
     def require_points(self, name: str) -> list[Point]:
-        """Returns the points, or raises the failure of the trial with this name."""
+        """Returns the points, or raises the trial's failure under the given `name`."""
         if self.failure is not None:
             raise self.failure(f"{name}: {self.reason}")
         return list(self.points)
@@ -76,7 +80,7 @@ class _SharingSession(Session):
 def share_program(
     shared: Session, numbers: Mapping[str, float] | None = None, **changes: Any
 ) -> Session:
-    """Returns a session with other fields, which trains in the program of `shared`.
+    """Returns a modified copy of the session `shared` that reuses its program.
 
     `changes` are the fields that differ. `numbers` are hyperparameters, such as the
     learning rate, by their path in the scheme. The program reads them from its state,
@@ -87,17 +91,21 @@ def share_program(
 
 
 def prepare_trials(num_devices: int, peers: Peers) -> None:
-    """Starts XLA, which fixes the number of devices, for the largest mesh."""
+    """Starts XLA with enough devices for the largest mesh of any trial.
+
+    The number of devices cannot change once XLA has started.
+    """
     if (count := peers.num_processes) > 1:
         share_gpus(peers, num_devices // count)
-    # Unlike the other precisions, bf16 sets no global flag of JAX.
+    # Each trial sets its own precision later. bf16 is passed here because it alone sets
+    # no global flag of JAX, which would carry over to all trials.
     prepare_devices(num_devices, precision="bf16", num_processes=count)
 
 
 def run_trial(
     open_trial: Callable[[], Session], until: Callable[[Session], Outcome]
 ) -> Outcome:
-    """Opens a session and trains it, in its own precision.
+    """Opens a trial's session and trains it, in the precision of its scheme.
 
     Whatever is wrong with the trial's settings becomes its outcome. What would end
     any trial is raised: a signal, a full disk, data that has become unreadable, a bug.
@@ -105,8 +113,8 @@ def run_trial(
     Args:
         open_trial: A function that returns the session, which may have been opened
             before.
-        until: A function that trains the session as far as it is to go, such as a
-            sweep's `Slice` or a comparison's `ToTarget`.
+        until: A function that trains the session as far as it is to go, such as for a
+            sweep's next stretch of steps, or until a metric reaches a target.
     """
     session = None
     try:
@@ -117,7 +125,8 @@ def run_trial(
                 return until(session)
     except Exception as error:
         failure = as_plugin_failure(error)
-        # While a trial opens, even a missing file may be the fault of its settings.
+        # While a trial opens, even a missing file may be the fault of its settings,
+        # which name the files. So any expected kind of error fails only this trial.
         if failure and session is None:
             return Outcome("failed", (), str(failure), type(failure))
         if (outcome := _blame_settings(failure or error)) is None:

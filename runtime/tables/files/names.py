@@ -2,8 +2,8 @@
 
 Files may spell a column in another case than the scheme does, as `Age` for `age`. A
 site may also have a wholly different name for it, which its description of its data
-states (`tables/description.py`). The files are not changed: each one only gets a table
-of aliases.
+states (`tables/description.py`). The files are not changed: each open file only gets a
+mapping from the scheme's names to its own, its `aliases`.
 """
 
 import collections
@@ -25,10 +25,12 @@ def unify_names(
 ) -> list[RowBlock]:
     """Returns the blocks with each column under one name in all files.
 
-    That name is the spelling in the scheme's `names`, or else that of the first file.
+    A column is spelled as in `names`, the columns that the scheme mentions, or else as
+    in the first file. `described` has the columns that the site's description of its
+    data renames or converts.
 
     Raises:
-        DataError: If a file lacks a column that a site has `described`.
+        DataError: If a file lacks one of the `described` columns.
     """
     spellings = {fold_name(x): x for x in (*(x.name for x in described), *names)}
     terms = {spellings[fold_name(term.name)]: term for term in described}
@@ -46,7 +48,8 @@ def unify_names(
                 # file's own column of that name is hidden.
                 continue
             elif counts[folded] == 1:
-                # A file with both `x` and `X` keeps them as two columns.
+                # The name is respelled only if no other column of the file differs from
+                # it just in case. A file with both `x` and `X` thus keeps two columns.
                 aliases[spellings.setdefault(folded, name)] = name
             else:
                 aliases[name] = name

@@ -1,9 +1,10 @@
 """Reads blocks of rows in float64, and in pieces that fit the processor's cache.
 
 Learning by sums (`runtime/sums/`) reads all rows in every pass, and needs double
-precision. Blocks that are read for it are called *exact*. A block can be large, since
-Spark writes row groups of 128 MB. Decoding, converting and checking one as a whole
-would go through memory several times, and hold several copies.
+precision. Blocks that are read in float64 for that purpose are called *exact*. A block
+can be large, since Spark writes row groups of 128 MB. Decoding, converting and checking
+one as a whole would move all of it through main memory at each of those stages, and
+hold several copies of it. An exact block is therefore read in smaller *pieces*.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,7 +27,7 @@ def iter_pieces(
     """Yields a block in pieces, each with the slice of the block's rows that it has.
 
     Args:
-        block: The block to read. One that is small or not exact is yielded whole.
+        block: The block to read. A block that is small or not exact is yielded whole.
         columns: All columns that will be read from the pieces.
         width: How many numbers a row has, which decides the rows in a piece.
     """

@@ -1,10 +1,11 @@
 """Decides once, for all files of a table, how its columns are read.
 
-The role that the user's scheme gives a column decides its *kind*. Inputs and weights
-are numbers, while categories, groups and keys are *names*, which stay text. The values
-of all files then decide the column's *form*, such as its decimal mark (`forms.py`). The
-resulting `Reading` is saved with the run, so that `predict` reads new rows alike.
-`open_table` is the entry point for training, and `open_new_rows` that for prediction.
+The role that the user's scheme gives a column decides its *kind*. Inputs and the
+weights of rows are numbers. Categories, the IDs that group rows and the keys that join
+tables are *names*, which stay text. The values of all files then decide the column's
+*form*, such as its decimal mark (`forms.py`). The resulting `Reading` is saved with the
+run, so that `predict` reads new rows in the same way as training did. `open_table` is
+the entry point for training, and `open_new_rows` that for prediction.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -62,10 +63,12 @@ class Reading(NamedTuple):
     Attributes:
         dialects: Encoding, separator, header line and quotes of the text files, once
             for each way in which they are written.
-        kinds: `ColumnType.kind` of each column in use.
-        forms: The form of each column whose values depend on it.
-        is_described: Whether a site's own description renamed or converted columns. The
-            key is saved only if it is true.
+        kinds: For each column in use, whether it is read as numbers, times, names or
+            free text (`ColumnType.kind`).
+        forms: For each column that could be read in two ways, the chosen one: its
+            decimal mark, or the order of day and month.
+        is_described: Whether a site's own description renamed or converted columns.
+            This field is saved only if it is true.
     """
 
     dialects: Sequence[Sequence[Any]] = ()
@@ -104,8 +107,9 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         return blocks, Reading()
     blocks = unify_names(blocks, spelled, get_columns(config))
     columns = list_columns(blocks)
-    # In a join by `key`, these columns may be in the files of another party, so they
-    # are not required here.
+    # The columns that the row filter `where` tests, and those with a role such as the
+    # target, must exist. The check is skipped if `key` names a column by which several
+    # parties join their tables, since another party may have them.
     if config.key is None:
         for name in tested:
             if (match := match_columns([name], columns, "where")[0]) != name:
@@ -118,8 +122,9 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         select_columns(config.inputs, columns) if is_listed(config.inputs) else others
     )
     inputs = [name for name in inputs if name != config.key and not config.text]
-    # If a column has several uses, a later line overrides an earlier one. Numeric uses
-    # come last, because a name can be made from a number, but not the reverse.
+    # If a column has several uses, a later assignment to `uses` overrides an earlier
+    # one. Numeric uses come last, because a column that is read as numbers can still
+    # serve as names, but not the reverse.
     uses = dict.fromkeys(tested, "name") | _list_ranges(config)
     uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
@@ -146,8 +151,8 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
 def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType]:
     """Returns the types in which `within` conditions read their columns.
 
-    A range needs numbers or times, even from a column that is otherwise read as the
-    names of a category.
+    A `within` condition keeps the rows whose value lies in a range. It needs numbers or
+    times, even from a column that is otherwise read as the names of a category.
     """
     types, uses = blocks[0].file.types, _list_ranges(config)
     if names := {name: x for name, x in uses.items() if types[name].kind not in FORMS}:
@@ -158,7 +163,10 @@ def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType
 
 
 def _list_ranges(config: Table) -> dict[str, str]:
-    """Returns the use of each column of `within`: "time" for dates, or "range"."""
+    """Maps each column that a `within` condition limits to a range to its use.
+
+    The use is "time" if the bounds are dates, and "range" if they are numbers.
+    """
     return {
         each.column: "time"
         if isinstance(each.minimum or each.maximum, str)
@@ -176,11 +184,12 @@ def open_new_rows(
     names: Sequence[str],
     saved: Reading,
 ) -> tuple[list[RowBlock], list[RowBlock]]:
-    """Opens rows to predict, and reads them as the `saved` reading of training did.
+    """Opens the rows to predict, and reads them in the way that training `saved`.
 
     `numbers` and `names` are the model's numeric and categorical input columns. The new
-    files may be written in another way than those of training, so `saved` only settles
-    what their own contents leave open.
+    files may have another separator or decimal mark than those of training. Their own
+    contents therefore decide first, and `saved` settles only what is ambiguous, such as
+    `1,234`.
 
     Returns:
         The blocks with `numbers` converted, and the same blocks with text as written.
@@ -209,7 +218,9 @@ def open_new_rows(
     evidence = {
         name: examine_column(blocks, name, "numbers", config) for name in numbers
     }
-    # Another separator suggests another country, where `1,234` means something else.
+    # Files with another separator may come from another country, where `1,234` means
+    # something else. The decimal marks of training are therefore used only if training
+    # saw the same separators.
     separators = {each[1] for each in saved.dialects}
     is_alike = all(each[1] in separators for each in _list_dialects(blocks))
     known = {*saved.forms.values()} & {*FORMS["numbers"]} if is_alike else set()
@@ -220,7 +231,8 @@ def open_new_rows(
         marks = {default} if default else known
         ambiguous = evidence[name].ambiguous
         if not saved.kinds and ambiguous and "," not in ambiguous[2]:
-            # A run of format 1 saved no reading, and knew only the decimal point.
+            # A run that began under the first release has saved no `Reading`. That
+            # release knew only the decimal point, so the point is the default.
             marks = marks or {"point"}
         if form := choose_form(name, "numbers", "new", evidence[name], marks):
             forms[name] = form
@@ -228,7 +240,7 @@ def open_new_rows(
 
 
 def _make_hints(config: Table, names: Iterable[str]) -> Hints:
-    """Returns what the settings say of the files, with the columns to expect."""
+    """Returns the settings for parsing the files, and the column names to expect."""
     separator = "\t" if config.separator == "tab" else config.separator
     if separator is not None and (len(separator.encode()) != 1 or separator in '"\r\n'):
         raise DataError(
@@ -314,7 +326,8 @@ def _decide(
 def _has_labels(block: RowBlock, name: str) -> bool:
     """Returns whether a target holds names of classes, though they may look numeric.
 
-    That is so if a typed file stores it as text, or a CSV file has codes such as `01`.
+    The target holds names if a file with column types, such as Parquet, stores it as
+    text, or if a CSV file has codes such as `01` in it.
     """
     if not is_text(block.file.find_type(name)):
         return False
@@ -325,7 +338,10 @@ def _has_labels(block: RowBlock, name: str) -> bool:
 
 
 def _refuse_clocks_among_dates(blocks: Sequence[RowBlock], name: str) -> None:
-    """Refuses `14:30` beside dates, where it would count as the oldest time."""
+    """Refuses a time of day such as `14:30` in a column that also has dates.
+
+    Having no date, it would sort before all other rows when the latest are held out.
+    """
     clock, has_dates = None, False
     for block in blocks:
         if not is_text(dtype := block.file.find_type(name)):

@@ -48,8 +48,8 @@ PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
 # Spark writes this in a directory's name for a missing value.
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 TYPICAL_COMPRESSION = 8
-# These tables list the formats by file ending. A text file may also have one of the
-# endings in `COMPRESSIONS`.
+# `READERS` has the binary formats and `PARSERS` the text formats, by file ending. A
+# text file may also have one of the endings in `COMPRESSIONS`.
 READERS: dict[str, Callable[[Path], BlockReader]] = {
     ".parquet": ParquetReader,
     ".arrow": open_arrow,
@@ -61,26 +61,28 @@ PARSERS: dict[str, Parser] = {
     **dict.fromkeys((".libsvm", ".svm"), parse_libsvm),
 }
 ENDINGS = (*READERS, *PARSERS, *foreign.ENDINGS)
-# Hugging Face `datasets` saves these files beside the rows.
+# Hugging Face `datasets` saves these files beside the data files. They have no rows, so
+# they are skipped.
 METADATA_FILES = ("dataset_info.json", "dataset_dict.json", "state.json")
 NO_HINTS = Hints()
 
 
 class TableFile(NamedTuple):
-    """An open table file, or one converted part of a large text file.
+    """An open table file, or one part of a large text file that is cached as Arrow.
 
     Attributes:
-        path: Path of the original file, which all its converted parts share.
+        path: Path of the original file. All cached parts of a text file have the same.
         reader: Reader of the row blocks.
         constants: Column values implied by partition directories in the path.
         opened_stat: Size and mtime at opening, or None if `path` is not read again.
-        dialect: How the file is written, if it is text.
+        dialect: The encoding, separator, header and quotes of a text file.
         first_row: Number of rows in the earlier parts of the file.
-        is_converted: Whether `reader` reads a converted part.
-        aliases: The file's own spelling of each column. Empty if all are the same.
+        is_converted: Whether `reader` reads a cached part and not the original file.
+        aliases: The file's own name of each column, by the scheme's name for it. If it
+            is empty, the file's names are used as they are.
         types: How the columns in use are read.
-        rules: The rules of the release under which the run began
-            (`data/old_formats.py`).
+        rules: The ways in which an older release read files, which a run keeps if it
+            began under that release (`data/old_formats.py`).
         is_exact: Whether the file is read for learning by sums, which takes float64 and
             reads in pieces (`pieces.py`).
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
@@ -108,11 +110,12 @@ class TableFile(NamedTuple):
 
     @property
     def has_cohort(self) -> bool:
-        """Whether the rules of a statistical study apply to the file's rows.
+        """Whether rows are chosen and weighted as in a statistical study.
 
-        A row of weight 0 is then left out, a row without a category may be, and means
-        are weighted. The rules hold for learning by sums, except in a run that began
-        before they existed.
+        A row of weight 0 is then left out, and column means are weighted. A regression
+        also leaves out a row whose category is missing (`rows/cohort.py`). This holds
+        for learning by sums, except in a run that began under a release without these
+        rules.
         """
         return self.is_exact and not self.rules.lacks_cohorts
 
@@ -129,8 +132,8 @@ class TableFile(NamedTuple):
     def list_missing(self, name: str, default: tuple[str, ...]) -> tuple[str, ...]:
         """Returns the texts that mean a missing value in a column.
 
-        A column with a site's own codes has none, since its missing values have become
-        null when the codes were replaced.
+        The list is empty for a column whose site-specific codes are translated, since
+        the translation has already made its missing values null.
         """
         if (term := self.described.get(name)) is None:
             return default
@@ -145,8 +148,8 @@ class TableFile(NamedTuple):
     def find_type(self, name: str, *, in_file: bool = False) -> pa.DataType:
         """Returns the type of a column before any text is parsed.
 
-        A column that the file lacks has the null type. With `in_file`, so does one that
-        only the name of a partition directory supplies.
+        A column that the file lacks has the null type. With `in_file`, a column that
+        comes only from the name of a partition directory counts as lacking too.
         """
         if (term := self.described.get(name)) and term.codes:
             return translation.find_coded_type(term)
@@ -165,9 +168,9 @@ class RowBlock(NamedTuple):
     Attributes:
         file: File that contains the block.
         position: Index of the block within `file.reader`.
-        num_rows: Number of rows that the block shows.
+        num_rows: Number of rows that `read` returns, which are those in `kept`.
         is_held_out: Whether the block comes from a file reserved for evaluation.
-        kept: A mask of the stored rows that the block shows, or None if it shows all.
+        kept: A mask of the stored rows that are in use, or None if all are.
     """
 
     file: TableFile
@@ -177,7 +180,7 @@ class RowBlock(NamedTuple):
     kept: pa.BooleanArray | None = None
 
     def keep(self, rows: Any) -> "RowBlock":
-        """Returns a block that shows only the stored rows that a mask marks."""
+        """Returns a block that reads only those stored rows that the mask marks."""
         kept = pa.array(rows)
         return self._replace(
             num_rows=kept.true_count, kept=kept if kept.false_count else None
@@ -197,8 +200,9 @@ class RowBlock(NamedTuple):
         stored = self.file.find_stored(columns)
         with as_data_error(f"{path} cannot be read", READ_ERRORS):
             table = reader.read(self.position, list(stored.values()))
-            # Checksums cannot catch a change before a block's first read. Comparing
-            # after the read also catches a write that happened during it.
+            # A block's checksum is taken at its first read, so it cannot reveal an
+            # earlier change. The file's size and mtime can. They are compared after the
+            # read, to catch a write during it too.
             has_changed = opened_stat is not None and opened_stat != stat_file(path)
         num_stored = self.num_rows if self.kept is None else len(self.kept)
         if has_changed or table.num_rows != num_stored:
@@ -217,7 +221,8 @@ class RowBlock(NamedTuple):
                 column = pa.chunked_array([pa.repeat(value, num_stored)])
             if isinstance(column.type, pa.BaseExtensionType):
                 column = pa.chunked_array([chunk.storage for chunk in column.chunks])
-            if column.type == pa.string_view():  # Arrow cannot filter this type.
+            # Arrow cannot filter string views, so they become plain strings.
+            if column.type == pa.string_view():
                 column = column.cast(pa.string())
             if self.kept is not None:
                 column = column.filter(self.kept)
@@ -248,7 +253,8 @@ class RowBlock(NamedTuple):
         row = self.first_row + int(row)
         if self.file.sheet_rows:
             return f"{path}, row {self.file.sheet_rows[row]:,}"
-        with contextlib.suppress(*READ_ERRORS):  # The file may be gone by now.
+        # If the file has been removed since, the row's number replaces the line's.
+        with contextlib.suppress(*READ_ERRORS):
             if dialect and (line := find_line(path, dialect, row)):
                 return f"{path}, line {line:,}"
         return f"{path}, row {row + 1:,}"
@@ -283,7 +289,7 @@ def open_blocks(
     Args:
         root: Base directory for `pattern` and the cache.
         pattern: Glob pattern or directory name.
-        log: Receives a message when a large text file is converted.
+        log: Receives a message when a large text file is cached as Arrow.
         hints: What the scheme says of how the files are written.
         is_held_out: Whether to mark the blocks as evaluation data.
 
@@ -291,7 +297,8 @@ def open_blocks(
         DataError: If no file matches or a file is unreadable.
     """
     paths = find_table_files(root, pattern)
-    # The limit applies to the total size, because parsed text stays in memory.
+    # Large text files are cached on disk as Arrow. The size of all text files together
+    # decides that, because all uncached text stays in memory.
     text_bytes = sum(
         path.stat().st_size
         * (TYPICAL_COMPRESSION if path.suffix.lower() in COMPRESSIONS else 1)
@@ -333,7 +340,7 @@ def open_blocks(
         RowBlock(file, position, num_rows, is_held_out)
         for file in files
         for position, num_rows in enumerate(file.reader.block_sizes)
-        if num_rows  # Spark writes a file for an empty partition, too.
+        if num_rows  # Spark writes files without rows, which are skipped.
     ]
 
 

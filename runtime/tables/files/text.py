@@ -26,8 +26,8 @@ from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, 
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
 MAX_ROW_BYTES = 64 * 2**20
-# A row of totals is sought among this many last rows, since a mean or a note may follow
-# it.
+# A spreadsheet often ends with a row of totals, which is not an example. It is sought
+# among this many last rows, since a row of means or a note may follow it.
 MAX_SUMMARY_ROWS = 3
 TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt):?", re.IGNORECASE)
 NUMBER = re.compile(r" *-?\d+([.,]\d+)?\s*")
@@ -60,7 +60,7 @@ def count_lines(data: bytes) -> int:
 def split_records(
     path: Path, dialect: Dialect, chunks: Iterable[bytes], part_bytes: int
 ) -> Iterator[tuple[range, Part]]:
-    """Yields parts of about `part_bytes`, each with its range in the text.
+    """Yields parts of about `part_bytes`, each with its range of byte offsets.
 
     Raises:
         DataError: If a row exceeds `MAX_ROW_BYTES`.
@@ -122,7 +122,8 @@ def parse_csv(part: Part) -> pa.Table:
     """Parses rows of text. Blank rows and repeated headers are dropped.
 
     Raises:
-        DataError: For an open quote, a row of another length or a row of totals.
+        DataError: For an open quote, a row with too many or too few values, or a row of
+            totals at the end.
     """
     dialect, data = part.dialect, part.data
     if not dialect.columns or not data.strip():
@@ -178,11 +179,12 @@ def parse_csv(part: Part) -> pa.Table:
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: mend or delete it, or set `separator`, `header` or `quotes`",
         ) from error
-    # In a file of only free text, an empty line is a row and gets a prediction too.
+    # In a file with one free text on each line, an empty line is kept as a row, so that
+    # the predictions match the lines one to one.
     if dialect.separator == UNSPLIT:
         return table.rename_columns(list(dialect.columns))
     table = _drop_rows(table, [""] * len(names))
-    # Files that were concatenated repeat their header.
+    # A file that was concatenated from several repeats the header, which is not a row.
     if dialect.header and len(names) > 1:
         table = _drop_rows(table, dialect.columns)
     if _has_quotes(part):
@@ -205,8 +207,10 @@ def _drop_rows(table: pa.Table, cells: Sequence[str]) -> pa.Table:
 def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
     """Refuses a quoted value that is really several rows between two stray quotes.
 
-    Such a value has as many separators as whole rows would have. It is refused if its
-    lines also have numbers in the columns where the row around it has them.
+    Such a value has `columns - 1` separators for each line break, as whole rows do.
+    Real text could have that by chance, so the row is also split again without regard
+    to the quotes. It is refused only if every resulting row has numbers in the columns
+    in which the parsed row has them.
     """
     separator, width = part.dialect.separator, table.num_columns
     for index, column in enumerate(table.columns):
@@ -230,7 +234,11 @@ def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
 
 
 def check_totals(part: Part, table: pa.Table) -> None:
-    """Refuses one of the last rows if it alone begins with a word such as `Total`."""
+    """Refuses a row near the end whose first value is a word such as `Total`.
+
+    The row is accepted if the word occurs elsewhere in its column, since it is then
+    probably an ordinary value.
+    """
     for row in range(max(table.num_rows - MAX_SUMMARY_ROWS, 2), table.num_rows):
         column = next((each for each in table.columns if each[row].as_py()), None)
         if column is None or not TOTAL.fullmatch(cell := column[row].as_py().strip()):
@@ -330,7 +338,7 @@ def parse_libsvm(part: Part) -> pa.Table:
 
 
 def parse_part(parse: Parser, part: Part) -> pa.Table:
-    """Calls a parser, and names the file in the errors of its library."""
+    """Calls a parser, and adds the file's name to errors of pyarrow or scikit-learn."""
     try:
         return parse(part)
     except DataError:

@@ -1,9 +1,9 @@
-"""Converts a column from a site's own codes and units to those of the study.
+"""Converts a column from a site's own codes and units to those of the scheme.
 
-The sites of a study share one scheme, but one may code sex as 1 and 2 where the scheme
-has `f` and `m`, or measure in pounds. Its description of its data
+All sites share one scheme, but a site may code sex as 1 and 2 where the scheme has `f`
+and `m`, or measure in pounds. The site's description of its data
 (`tables/description.py`) has a `SiteColumn` for each such column. `RowBlock.read`
-applies these functions whenever it reads one.
+applies these functions whenever it reads such a column.
 """
 
 from collections.abc import Callable
@@ -33,7 +33,7 @@ def list_missing(term: SiteColumn) -> tuple[str, ...]:
 
 
 def find_coded_type(term: SiteColumn) -> pa.DataType:
-    """Returns the type of the study's values for a column with codes."""
+    """Returns the type that a column has once the site's codes are replaced."""
     types = {type(code.name) for code in term.codes}
     if str in types or term.others == "keep":
         return pa.string()
@@ -43,18 +43,19 @@ def find_coded_type(term: SiteColumn) -> pa.DataType:
 def replace_codes(
     column: pa.ChunkedArray, term: SiteColumn, locate: Callable[[int], str]
 ) -> pa.ChunkedArray:
-    """Replaces a site's codes by the study's values, and missing values by null.
+    """Replaces a site's codes by the scheme's values, and missing values by null.
 
     Raises:
-        DataError: If a code has no meaning, or several. The message gets the row's
-            place from `locate`.
+        DataError: If the description maps a value in the column to none of the scheme's
+            values, or to several. The message gets the row's place from `locate`.
     """
     names = ColumnType("names", "", list_missing(term))
     if not term.codes:
         if not (term.missing_values and is_text(column.type)):
             return column
-        # Unlike `if_else`, a filter keeps the declared order of a dictionary column's
-        # values.
+        # A filter makes the missing values null here, and not `if_else`, which would
+        # lose the order that a dictionary column declares for its values. A regression
+        # takes the first of them as its baseline.
         mask = pc.if_else(names.strip(column).is_null(), None, True)
         return column.filter(mask, null_selection_behavior="emit_null")
     if pa.types.is_floating(column.type):
@@ -85,7 +86,7 @@ def replace_codes(
 
 
 def convert_unit(column: pa.ChunkedArray, term: SiteColumn) -> pa.ChunkedArray:
-    """Returns numbers in the study's unit.
+    """Converts numbers from the site's unit to the one that the scheme expects.
 
     Example:
         >>> percent = SiteColumn("share", factor=100)
@@ -96,7 +97,7 @@ def convert_unit(column: pa.ChunkedArray, term: SiteColumn) -> pa.ChunkedArray:
     with np.errstate(all="ignore"):
         exact = (own + term.shift) * term.factor / term.divisor
         # The result is rounded, because 0.29 * 100 is just below 29 in floating point,
-        # and would fall on the wrong side of a bound at 29.
+        # and would fail a condition that keeps the rows from 29 up.
         scale = 10 ** (SIGNIFICANT_DIGITS - np.ceil(np.log10(np.abs(exact))))
         rounded = np.round(exact * scale) / scale
     numbers = np.where(np.isfinite(rounded), rounded, exact)

@@ -1,10 +1,10 @@
 """Chooses a table's *cohort*: the rows that a run uses.
 
-A row is left out if it fails a condition of the scheme's `where`, or if it has a *gap*,
-which is a missing value, under `missing = drop`. In learning by sums a weight of 0
-leaves it out too. The result is blocks that show only their kept rows, so categories,
-means and the held-out split come from those. A block needs one bit for each row to
-remember the choice.
+The scheme's `where` setting lists conditions on rows, and a row that fails one is left
+out. With `missing = drop`, so is a row that has a *gap*, which is a missing value. In
+learning by sums, a row whose weight column is 0 is left out too. The resulting blocks
+read only the kept rows, so categories, means and the held-out split are computed from
+those rows alone. A block needs one bit for each row to remember the choice.
 """
 
 from collections import Counter
@@ -42,7 +42,8 @@ class Verdict(NamedTuple):
 
     Attributes:
         failures: `bool[conditions, rows]`, true where a row fails a condition of
-            `where`. One further line at the end marks the rows of weight 0.
+            `where`. The first dim has one extra entry at its end, which marks the rows
+            of weight 0.
         has_gap: Whether a row lacks a required value.
         gaps: The number of gaps in each column, in rows that no condition rules out.
     """
@@ -54,7 +55,8 @@ class Verdict(NamedTuple):
     def count_left_out(self, rows: Mask | slice) -> Counter[str]:
         """Counts how many of `rows` fail a condition, and how many others have a gap.
 
-        The keys are those of a `Flow` (`data/sites/flow.py`).
+        The keys are those under which a run reports its numbers of rows
+        (`data/sites/flow.py`).
         """
         fails = np.asarray(self.failures.any(axis=0))
         masks = {"filtered_out": fails, "incomplete": self.has_gap & ~fails}
@@ -69,10 +71,12 @@ class Cohort(NamedTuple):
         blocks: All rows of the table.
         required: The columns in which a gap leaves a row out, each with its vector
             length or 0.
-        ranges: The types in which `within` conditions read their columns.
-        is_weighted: Whether a weight counts as so many rows, so that a weight of 0
+        ranges: For each column that a `within` condition limits to a range, whether it
+            is read as numbers or as times for that test.
+        is_weighted: Whether a row of weight n counts as n rows, so that a weight of 0
             leaves a row out.
-        left_out: The sum of `count_left_out` over all rows.
+        left_out: How many rows of the table fail a condition, and how many others have
+            a gap.
     """
 
     config: Table
@@ -157,10 +161,11 @@ def choose_rows(
 
 
 def drops_categories(config: Table, model: object) -> bool:
-    """Returns whether rows with a missing category are left out under `mean`.
+    """Returns whether `missing = mean` leaves out rows whose category is missing.
 
-    Such a row is encoded as all zeros. A regression would take it for the reference
-    level, with which it compares all other values of the category.
+    That setting fills in missing numbers with their mean, and encodes a missing
+    category as all zeros. A regression encodes a column's first value, its baseline, in
+    the same way, and would confuse the two. It therefore drops such rows.
     """
     return config.missing == "mean" and find_model_entry(model).has_references
 
@@ -170,9 +175,11 @@ def find_unmatched(
 ) -> dict[int, str]:
     """Returns an error message for each value that the scheme names and no row has.
 
-    The values are those of `among` conditions and of `event_class`. The errors are not
-    raised here, because another site may have the value. The keys number the values in
-    the same way at all sites, so that sites can compare what they lack.
+    The scheme names values in `among` conditions, which list what a column may contain,
+    and in `event_class`, the value that marks an event in survival data. The errors are
+    not raised here, because another site may have the value. The keys of the result
+    number the values in the same way at all sites, so that sites can compare what they
+    lack.
     """
     config, errors = cohort.config, list[str | None]()
     for each in config.where:
@@ -194,8 +201,9 @@ def _seek_values(
 ) -> Iterator[str | None]:
     """Yields for each of `values` an error message if no row has it, or else None.
 
-    It also warns of texts that differ from a value only in case, and of an event column
-    with several values that would all count as censored.
+    It also warns of a text that fails to match a value only because of its case. In
+    survival data, every value but the event's counts as censored, so it warns if there
+    are several of those: one may really mean "missing".
     """
     columns = (read_strings(block.read_column(name)).unique() for block in blocks)
     names = pa.chunked_array(columns).unique().drop_null().to_pylist()

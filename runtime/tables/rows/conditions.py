@@ -1,7 +1,8 @@
-"""Tests the rows of a block against the conditions of a table's `where`.
+"""Tests the rows of a block against the conditions in a table's `where` setting.
 
-`among` lists the values that a column may have, and `within` gives a range of numbers
-or dates. With `exclude`, either one keeps the other rows instead.
+The condition `among` lists the values that a column may have, and `within` gives a
+range of numbers or dates. With the argument `exclude`, a condition is reversed: it
+keeps the rows that do not match.
 """
 
 import datetime
@@ -24,8 +25,9 @@ EPOCH = datetime.date(1970, 1, 1)
 def mark_failures(block: RowBlock, condition: Within | Among) -> Mask:
     """Returns a mask of the rows that fail a condition.
 
-    As with R's `%in%`, a missing value is not among any listed values. It neither meets
-    nor fails a range, so the caller must treat such a row as incomplete.
+    As with R's `%in%`, a missing value is not among any listed values. Whether it lies
+    in a range is unknown, so it is not marked as failing `within`. The caller must drop
+    or refuse that row for its missing value.
     """
     if isinstance(condition, Among):
         is_among = mark_values(block, condition.column, condition.values)
@@ -61,8 +63,8 @@ def _mark_range(column: pa.ChunkedArray, condition: Within) -> Mask:
         is_narrow = column.type == pa.float32()
         values = read_numbers(column, np.float32 if is_narrow else np.float64)
     elif pa.types.is_date(column.type) or pa.types.is_timestamp(column.type):
-        # Times are cut to whole days, so that the evening of the last day is within the
-        # range.
+        # Times are cut to whole days, so that a range which ends on a date includes all
+        # of that day and not only its first instant.
         values = column.cast(pa.date32(), safe=False).cast(pa.int32()).to_numpy()
     else:
         raise ValueError(f"has type {column.type}, but `within` compares it with dates")

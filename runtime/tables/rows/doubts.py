@@ -20,8 +20,9 @@ from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
 ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
-# The search for a row of totals reads a whole column only if its last value is the
-# largest among these last rows. It tries only the first numeric columns.
+# A total is larger than its summands. To save time, a whole column is therefore added
+# up only if its last value is the largest of the last `NUM_LAST_ROWS`, and only the
+# first `NUM_FIRST_COLUMNS` numeric columns are tried.
 NUM_LAST_ROWS, NUM_FIRST_COLUMNS = 1000, 8
 MIN_SUMMANDS = 3
 
@@ -61,7 +62,8 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
     if is_text(column.type):
         column = file.types[name].convert(column)
     sizes = np.abs(np.nan_to_num(read_numbers(column)))
-    # This test saves reading all of an ordinary file.
+    # The last value of an ordinary file is rarely the largest, so most files need not
+    # be read any further.
     if sizes[-1] <= sizes[:-1].max(initial=0):
         return False
     total, num_summands, num_largest = 0.0, -1, 0
@@ -70,8 +72,8 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
         total += values.sum(dtype=np.float64)
         num_summands += int(np.count_nonzero(values))
         num_largest += int(np.count_nonzero(np.abs(values) >= sizes[-1]))
-    # The sum may be slightly off, since a spreadsheet adds up values before it rounds
-    # them.
+    # The comparison has a tolerance, since a spreadsheet computes its total from
+    # unrounded values but exports rounded ones.
     is_sum = np.isclose(total - values[-1], values[-1], rtol=1e-3, atol=0)
     return bool(is_sum) and num_largest == 1 and num_summands >= MIN_SUMMANDS
 
@@ -79,8 +81,9 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
 def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
     """Yields warnings about the values of categories and classes.
 
-    A warning is given for values that look alike, for a word such as `NA` that counts
-    as a value, and for a class that only held-out rows have.
+    A warning is given for values that look alike, for a word such as `NA` that is read
+    as an ordinary value and not as a missing one, and for a class that only held-out
+    rows have.
     """
     vocabularies = dict(zip(layout.categories, stats.categories, strict=True))
     if layout.has_text_target:
@@ -101,7 +104,7 @@ def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
             )
     untrained = [value for value, count in stats.target_counts if not count]
     is_whole = layout.has_text_target or not any(value % 1 for value in untrained)
-    # Targets with fractions are probabilities, and not classes.
+    # Targets with fractions are probabilities and not classes, so they get no warning.
     if untrained and is_whole:
         names = [shorten(str(value).removesuffix(".0")) for value in untrained[:3]]
         yield (

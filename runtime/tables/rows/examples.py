@@ -76,8 +76,10 @@ def choose_class_encoding(
     Args:
         name: Name of the target column, for error messages.
         targets: Distinct target values, sorted.
-        loss: Classification loss. An ignored target value does not become a class.
-        num_rows: Row count of the table, which bounds a plausible class index.
+        loss: Classification loss. The target value that its `ignore` argument excludes
+            from the loss does not become a class.
+        num_rows: Row count of the table. A target of this size or more would imply more
+            classes than rows, so it is not taken as a class index.
 
     Raises:
         DataError: If the values are not valid classes for this loss.
@@ -94,7 +96,7 @@ def choose_class_encoding(
         raise DataError(f"the target `{name}` has no values")
     has_text = isinstance(targets[0], str)
     if isinstance(loss, BinaryCrossEntropy):
-        # Values in [0, 1] are already probabilities.
+        # Values in [0, 1] are already probabilities, so they are used unchanged.
         if not has_text and 0 <= targets[0] <= targets[-1] <= 1:
             return ClassEncoding()
         if len(targets) == 2:
@@ -114,7 +116,8 @@ def choose_class_encoding(
     if targets[0] < 0:
         return ClassEncoding(len(targets), targets)
     if targets[-1] >= num_rows:
-        # The user's own loss is presumably a regression on whole numbers.
+        # The targets are too large to be class indices. A loss that the user wrote does
+        # not say whether it classifies, so it is taken to be a regression.
         if isinstance(loss, PluginLoss):
             return ClassEncoding()
         raise DataError(
@@ -170,8 +173,9 @@ class ExampleReader:
                 self.class_encoding = ClassEncoding(len(targets), targets)
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
 
-        # A converted text file consists of several parts, each counting its blocks from
-        # 0, so blocks are renumbered per original file.
+        # A large text file is cached in several parts, each of which counts its blocks
+        # from 0. Checksums are kept for each original file, so the blocks are numbered
+        # again across its parts.
         blocks_per_file = Counter[Path]()
         self._index_in_file = []
         for block in blocks:
@@ -248,12 +252,14 @@ class ExampleReader:
     ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
         """Yields the result of `read` in pieces.
 
-        Only a block that is read for learning by sums has more than one piece.
+        In learning by sums, a large block is split into pieces that fit the processor's
+        cache. Otherwise the block is one piece.
         """
         config, layout, stats, _, text = self.encoder
         block = self.blocks[block_index]
-        # Later passes skip the checks of the first. That is safe because reading a
-        # block fails if its file has changed.
+        # The first pass over a block computes its checksum and held-out rows, and
+        # checks that its numbers are finite. Later passes skip that work. That is safe
+        # because reading a block fails if its file has changed.
         if is_checked := block_index in self._checked:
             bits = self._checked[block_index]
             is_held_out = np.unpackbits(bits, count=block.num_rows).view(bool)
@@ -265,8 +271,8 @@ class ExampleReader:
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = read_features(piece, layout), self._read_targets(piece)
-            # The checksum covers the raw values, because imputation and scaling depend
-            # on other blocks.
+            # The checksum covers the raw values, because the imputed and scaled ones
+            # would also change with the other blocks.
             if not self.is_exact:
                 raw = b"\0".join(text.read(piece)) if text else numbers.data
                 check(raw, targets.data)
@@ -281,8 +287,9 @@ class ExampleReader:
             batch |= self._roles.read(piece, block_index, rows)
             if config.weight:
                 weights = read_weights(piece, config.weight)
-                # The weights are scaled to a mean of 1, so that the loss remains a
-                # plain mean.
+                # The rows' weights are scaled to a mean of 1 over the training set. The
+                # loss can then average over a batch without dividing by the batch's
+                # total weight.
                 mean_weight = stats.total_weight / stats.num_train
                 batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
             yield batch, is_held_out[rows]
@@ -315,6 +322,7 @@ class ExampleReader:
             order = np.argsort(values)
             ranks = np.searchsorted(np.array(values, self.dtype), numbers, sorter=order)
             classes = order.take(ranks, mode="clip")
-            # Ignored targets keep their value, so that the loss recognizes them.
+            # A target that equals the loss's `ignore` value stays as it is, so that the
+            # loss still recognizes and skips it.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers

@@ -1,8 +1,9 @@
-"""Merges chosen values of a category into the single value `other`.
+"""Merges chosen values of a categorical column into the single value `other`.
 
-A table's `fold` setting lists the values to merge, or with `exclude` those to keep.
-Users fold rare values, which a model could not estimate and a site may not disclose.
-The scheme makes the choice, so all sites fold alike.
+A table's `fold` setting lists the values to merge. With `exclude`, it lists the values
+to keep, and all others are merged. Users merge rare values, because a model cannot
+estimate an effect from a few rows, and a site's policy may forbid disclosing them. The
+values are chosen in the scheme and not from the data, so all sites merge the same ones.
 """
 
 import pyarrow as pa
@@ -21,7 +22,7 @@ OTHER = "other"
 
 
 def is_folded(config: Table, name: str) -> bool:
-    """Returns whether `fold` names a column."""
+    """Returns whether the `fold` setting merges values of the column `name`."""
     return bool(select_columns((each.column for each in config.fold), [name]))
 
 
@@ -47,7 +48,8 @@ def fold_stats(
         assert isinstance(each, Among)
         if not (names := select_columns([each.column], levels)):
             raise DataError(f"`fold` names `{each.column}`: add it to `categories`")
-        for name in filter(levels.get, names):  # Hashed categories list no levels.
+        # A column whose values the model hashes has no list of them, and is skipped.
+        for name in filter(levels.get, names):
             for value in each.values if each.exclude else ():
                 if not select_names([value], levels[name]):
                     warning = as_warning(
@@ -57,8 +59,9 @@ def fold_stats(
                     log(warning)
             column = fold_column(config, name, pa.chunked_array([levels[name]]))
             # `OTHER` is listed even if no row has it, so that the list does not reveal
-            # whether the site has rare values. Learning by sums is the exception, since
-            # it cannot fit a value without rows.
+            # whether the site has rare values. Learning by sums lists it only if it
+            # occurs, since a value without rows has no coefficient that could be
+            # fitted.
             always = () if is_exact else (OTHER,)
             levels[name] = tuple(sorted({*column.to_pylist(), *always}))
     return stats._replace(categories=tuple(levels.values()))

@@ -39,7 +39,8 @@ class InputEncoder(NamedTuple):
     """The preprocessing of a table's input columns.
 
     Attributes:
-        config: Table settings, of which `scale` and `missing` are used here.
+        config: Table settings, such as how numbers are scaled (`scale`) and what
+            happens to missing values (`missing`).
         layout: Names and widths of the input columns.
         stats: Means, variances and category values of the training table.
         has_codes: Whether a category stays one number, its index, and is not one-hot.
@@ -54,7 +55,7 @@ class InputEncoder(NamedTuple):
 
     @property
     def is_hashed(self) -> bool:
-        """Whether categories are hashed, in which case the scan has listed none."""
+        """Whether categories are hashed, so that `stats` lists none of their values."""
         return bool(self.layout.categories) and not any(self.stats.categories)
 
     @property
@@ -78,12 +79,14 @@ class InputEncoder(NamedTuple):
         """Returns the inputs of a block in compact form, which `expand` completes.
 
         A compact row has the scaled numbers, followed by one index or hash for each
-        category. For a column of free text, it is the text.
+        category. If the input is a column of free text, the compact row is that text,
+        not yet tokenized.
 
         Args:
             block: Rows to encode. Their categorical columns are read here.
             numbers: Result of `read_features(block, layout)`. Modified in place.
-            read_names: Reads a categorical column, instead of `block`.
+            read_names: A function that returns a categorical column by its name. By
+                default the column is read from `block`.
             is_finite: Whether `numbers` is known to have no missing or infinite value.
 
         Raises:
@@ -94,7 +97,8 @@ class InputEncoder(NamedTuple):
         if not is_finite:
             self._fill_missing(block, numbers)
         if self.config.scale == "standard":
-            stddevs = self.stats.stddevs  # A constant column has 0, and is not divided.
+            # A constant column has a standard deviation of 0, so it is not divided.
+            stddevs = self.stats.stddevs
             numbers -= np.array(self.stats.means, numbers.dtype)
             numbers /= np.where(stddevs > 0, stddevs, 1).astype(numbers.dtype)
         elif self.config.scale == "limits":
@@ -121,7 +125,11 @@ class InputEncoder(NamedTuple):
         return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
 
     def _list_limits(self) -> NDArray[np.float64]:
-        """Returns the range that `where` gives each numeric feature, as `[n, 2]`."""
+        """Returns each numeric feature's minimum and maximum, as `[features, 2]`.
+
+        They are the bounds of the scheme's conditions on rows (`where`). The setting
+        `scale = limits` maps that range to [-1, 1].
+        """
         ranges = {
             fold_name(each.column): (each.minimum, each.maximum)
             for each in self.config.where
@@ -175,23 +183,28 @@ class InputEncoder(NamedTuple):
             row, feature_index = np.argwhere(is_refused)[0]
             name = self.layout.find_column(feature_index)
             raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
-        # Under `missing = drop`, only rows to predict can have missing values here.
-        # Their outputs are discarded, so any filler will do.
+        # Under `missing = drop`, training has left out the rows with missing values,
+        # and there may be no means. Rows to predict can still have such values, but
+        # their predictions are discarded, so any filler will do.
         means = np.array(self.stats.means or 1.0, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 
 
 def _hash_categories(name: str, column: pa.ChunkedArray) -> Floats:
-    """Returns a hash of each value and the column's name, as the bits of a float32."""
-    # Arrow prints a time with as many zeros as its file's unit has. They are removed,
-    # so that the same time has the same hash in all files.
+    """Returns a hash of each value and the column's name, as the bits of a float32.
+
+    A hash is stored as a float so that it fits into one matrix with the numeric inputs.
+    """
+    # Arrow pads a time's fraction of a second with zeros, up to the resolution in which
+    # its file stores times. The zeros are removed, so that the same time has the same
+    # hash in all files.
     if may_contain(column, b":"):
         date, time = r"^(\d{4}-\d\d-\d\d)", r"( \d\d:\d\d:\d\d)(?:(\.\d*[1-9])|\.)0*"
         column = pc.replace_substring_regex(column, date + time, r"\1\2\3")
         column = pc.replace_substring_regex(column, date + " 00:00:00$", r"\1")
     hashes = hash_values(column).astype(np.int64) ^ zlib.crc32(name.encode())
-    # The remainder avoids the bit patterns of infinity and NaN, which a copy need not
-    # preserve.
+    # Taking the remainder avoids the bit patterns of infinity and NaN. NumPy need not
+    # preserve the bits of a NaN when it copies the matrix, which would change the hash.
     return (hashes % 0x7F800000).astype(np.int32).view(np.float32)
 
 
@@ -221,13 +234,15 @@ def read_new_rows(
     Args:
         encoder: The preprocessing of training.
         blocks: The new rows, with their categories as they are stored.
-        kinds: The kind in which training read each column. It is empty for a run of
-            format 1, which began under the first release.
+        kinds: How training read each column, such as "numbers", or "names" for text as
+            it is written. It is empty for a run of *format 1*, which began under the
+            first release. That release guessed each column's type from its values.
         unseen: A counter, to which the number of unseen values in each column is added.
         needs_categories: Whether training left out the rows without a category.
 
     Returns:
-        All rows, and a mask of those with a gap that training would have left out.
+        All rows, and a mask of those that training would have left out for a missing
+        value.
 
     Raises:
         DataError: If an input column has invalid values.
@@ -236,7 +251,7 @@ def read_new_rows(
     vocabularies = dict(zip(layout.categories, encoder.stats.categories, strict=True))
 
     def read_names(block: RowBlock, name: str) -> pa.ChunkedArray:
-        """Reads a category, with its values spelled as training knew them."""
+        """Reads a categorical column, with its values spelled as in training."""
         with block.wrap_errors(name):
             column = block.read_column(name)
             is_typed, column = not is_text(column.type), read_strings(column)
@@ -246,8 +261,9 @@ def read_new_rows(
             known = {guess_name(v) or v: v for v in known if v} | known
         is_format_1 = name not in kinds
         word = HIVE_NULL if name in block.file.constants else block.file.is_csv and "NA"
-        # A run of format 1 took Spark's and R's words for a missing value as ordinary
-        # categories.
+        # Spark writes a missing value as `HIVE_NULL` in a directory's name, and R as
+        # `NA` in a CSV file. A run of format 1 learned these words as ordinary
+        # categories, so a missing value is turned back into the word.
         if is_format_1 and word in known:
             column = column.fill_null(word)
         texts = pa.chunked_array([column.unique().drop_null()])
@@ -258,13 +274,16 @@ def read_new_rows(
             is_as_trained = kinds.get(name) == "names" or (
                 is_typed and encoder.is_hashed
             )
-            # Training guessed the column's type, so it saw `01` as the number 1.
+            # If training did not read the column as plain text, it may know a value in
+            # another spelling, such as `1` for `01`. Several spellings are then tried,
+            # and the first that training knew is used.
             if not is_as_trained:
                 guess = names[index] and guess_name(names[index])
                 spellings = [text, names[index], f"{text} 00:00:00", guess]
                 if is_format_1 and not guess and encoder.config.missing == "refuse":
-                    # Format 1 took no text as missing, so this one counts as an unseen
-                    # category.
+                    # This text, such as `NA`, looks like a missing value, which would
+                    # be refused. A run of format 1 accepts any text, so the value stays
+                    # as written and counts as an unseen category.
                     spellings.append(text)
             names[index] = next(
                 (known[s] for s in spellings if s in known), spellings[-1]

@@ -1,9 +1,9 @@
 """Selects the input and target columns of a table.
 
-The `Table` settings name columns by wildcard pattern, or not at all. When a table is
-opened, `choose_columns` resolves these settings against the file schemas and checks the
-column types. The resulting `ColumnLayout` is saved with the run, so that inference
-reads the same columns in the same order.
+The `Table` settings may name the input columns by wildcard patterns, or leave them
+unnamed to take all. When a table is opened, `choose_columns` resolves these settings
+against the file schemas and checks the column types. The resulting `ColumnLayout` is
+saved with the run, so that inference reads the same columns in the same order.
 """
 
 from collections.abc import Sequence
@@ -40,7 +40,8 @@ def read_features(block: RowBlock, layout: ColumnLayout) -> Floats:
     table = block.read(layout.numbers)
     dtype, shape = block.file.dtype, (block.num_rows, layout.numeric_width)
     # Gradient descent picks single rows, so it gets a row-major matrix. Learning by
-    # sums takes all rows, and whole columns copy faster.
+    # sums takes all rows at once, so it gets a column-major one, into which the file's
+    # columns copy faster.
     is_by_column = block.file.is_exact and not any(layout.widths)
     values = np.empty(shape, dtype, "F" if is_by_column else "C")
     start = 0
@@ -61,12 +62,15 @@ def count_row_bytes(num_features: int) -> int:
 
 
 def is_unnamed(name: str) -> bool:
-    """Returns whether a column lacks a real name, as one of row numbers often does."""
+    """Returns whether a column has no name, or only a placeholder for one.
+
+    Such a column often holds row numbers, so it is not an input by default.
+    """
     return bool(UNNAMED.fullmatch(name))
 
 
 def list_roles(config: Table) -> dict[str, str]:
-    """Returns the columns with a role besides input and target, by that role."""
+    """Maps each role besides input and target, such as `weight`, to its column."""
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
     roles |= {"text": config.text, "event": config.event}
     roles |= {"offset": config.offset, "exposure": config.exposure}
@@ -115,7 +119,8 @@ def choose_columns(
         contents = " and ".join(sorted(target_kinds))
         raise DataError(f"the target `{target}` contains {contents}, expected numbers")
     if isinstance(loss, PluginLoss) and target_kinds == {"numbers"}:
-        # A plugin does not declare whether it classifies, so the values decide.
+        # A loss that the user wrote does not declare whether it classifies. It is taken
+        # to do so if all targets could be class indices.
         has_classes = all(_has_class_indices(block, target) for block in blocks)
     widths = [
         find_width(blocks, name) if "vectors" in kinds[name] else 0 for name in inputs
@@ -162,8 +167,9 @@ def _choose_numeric_inputs(
         raise DataError(f"`{target}` is both the `text` and the `target`: change one")
     if config.text is not None:
         return []
-    # A model would memorize a patient ID or a date, so such columns are inputs only if
-    # `inputs` names them explicitly.
+    # Columns with a role, such as the patient ID that groups rows or the date that
+    # orders them, are inputs only if `inputs` names them, since a model would memorize
+    # them.
     reserved = {target, *roles.values(), *categories}
     if is_listed(config.inputs):
         matches = match_columns(config.inputs, kinds, "inputs")

@@ -1,9 +1,10 @@
-"""Orders the *levels* of a column, which are its categories or classes.
+"""Orders the *levels* of a column, which are its distinct values.
 
-The order matters to a regression, which compares every level with the first, the
-*reference*. The levels that the scheme's `levels` setting lists come first. Those whose
-order a file declares follow, as an R factor or a pandas categorical does. Then come
-numbers by their value, and last all other names in the order of the alphabet.
+The column is a categorical input, or a target with classes. The order matters to a
+regression, which compares every level with the first, the *reference*. The levels that
+the scheme's `levels` setting lists come first. Next come the levels for which a file
+stores an order, as it does for an R factor or a pandas categorical. Then come numbers
+by their value, and last all other names in the order of the alphabet.
 """
 
 import graphlib
@@ -33,7 +34,8 @@ def list_declarations(
 ) -> list[Declaration]:
     """Returns the orders of levels that the files declare.
 
-    Other sites receive them, so they name only levels that `stats` has too.
+    These orders are sent to other sites. They therefore name only the levels in
+    `stats`, which are sent anyway, and reveal no others that a file lists.
     """
     declarations: list[Declaration] = []
     for (name, levels), block in itertools.product(
@@ -41,8 +43,9 @@ def list_declarations(
     ):
         if not pa.types.is_dictionary(dtype := block.file.find_type(name)):
             continue
-        # Only pandas and R store an order that the user chose. Other writers list the
-        # values as they occur.
+        # Unless the type is marked as ordered, only pandas and R store an order that
+        # the user chose. Other writers list the values as they occur, so their order is
+        # ignored.
         is_factor = {b"pandas", b"r"} & {*(block.file.reader.schema.metadata or ())}
         if not (dtype.ordered or is_factor):
             continue
@@ -66,11 +69,12 @@ def order_levels(
 ) -> TableStats:
     """Returns the statistics with their categories and classes in order.
 
-    `is_whole` says that `stats` covers all sites. Only then is it an error that a level
-    of the scheme does not occur.
+    `is_whole` says that `stats` covers all sites. Only then is it an error if the
+    scheme names a level that no row has.
 
     Raises:
-        DataError: If the scheme names what does not occur, or the files disagree.
+        DataError: If the scheme names a column or a level that does not exist, or the
+            files declare contradictory orders.
     """
     levels = _list_levels(layout, stats)
 
@@ -121,7 +125,8 @@ def order_levels(
 def _list_levels(layout: ColumnLayout, stats: TableStats) -> dict[str, dict[str, Any]]:
     """Maps each column to its levels, each under its spelling as text.
 
-    The two differ for a numeric class, whose level 2.0 is spelled `2`.
+    A level differs from its spelling only for a numeric class, whose level 2.0 is
+    spelled `2`.
     """
     columns = dict(zip(layout.categories, stats.categories, strict=True))
     if layout.has_classes:

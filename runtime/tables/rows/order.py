@@ -1,23 +1,27 @@
 """A seekable, bounded-memory shuffle for tables that are read in blocks of rows.
 
-The order depends only on the seed and the step. This module computes indices, and
-`StreamedTable` does the reading.
+The order depends only on the seed and the step, so a resumed run can *seek* to any step
+without reading the earlier ones. This module computes indices, and `StreamedTable` does
+the reading.
 
 Each batch is split into *lanes*, contiguous row ranges that are fed by different
-blocks, so that processes rarely read the same block. Every epoch, the blocks are
-shuffled and each lane takes a contiguous part of that sequence.
+blocks, so that processes, which each load their own range of the batch, rarely read the
+same block. Every epoch, the blocks are shuffled and each lane takes a contiguous part
+of that sequence.
 
 A lane interleaves W blocks at a time. Each block's rows are shuffled and split into W
-*pieces*. *Tick* t shuffles together the first piece of block t, the second piece of
-block t - 1, and so on. Advancing a tick thus reads one new block, and seeking reads W:
+*pieces*. The lane hands out its rows in buffers called *ticks*. Tick t shuffles
+together the first piece of block t, the second piece of block t - 1, and so on.
+Advancing a tick thus reads one new block, and seeking reads W:
 
     tick      0     1     2     3
     block 0   1st   2nd   3rd
     block 1         1st   2nd   3rd      W = 3
     block 2               1st   2nd  ...
 
-The first ticks wrap around to the lane's last blocks. Each epoch skips a different
-remainder of less than one batch.
+The first ticks have too few earlier blocks, so they take their other pieces from the
+lane's last blocks. The rows that do not fill a last batch are skipped, and they are
+different ones in each epoch.
 """
 
 import functools
@@ -32,7 +36,8 @@ MAX_LANES = 8
 # The interleaved blocks of all lanes may take this much memory.
 SHUFFLE_BYTES = 160 * 2**20
 MAX_INTERLEAVED = 16  # This is the upper bound on W.
-# These tags give each level of shuffling separate random streams.
+# Three things are shuffled: an epoch's blocks, a block's rows and a tick's rows. These
+# tags give each of them separate random streams.
 EPOCH_LEVEL, BLOCK_LEVEL, TICK_LEVEL = 1, 2, 3
 
 
@@ -64,7 +69,8 @@ class BlockOrder:
         rows_per_block: Number of training examples in each block.
         batch_size: Global batch size.
         seed: Shuffling seed.
-        row_bytes: Bytes per example, which determines W.
+        row_bytes: Bytes per example, which determines how many blocks (W) a lane can
+            interleave within `SHUFFLE_BYTES`.
 
     Attributes:
         batch_size: Global batch size.
@@ -98,8 +104,8 @@ class BlockOrder:
         """Returns an epoch's sequence of non-empty blocks, grouped by lane.
 
         Because files are often sorted by time or class, the shuffle is stratified: the
-        table is divided into `lanes * W` contiguous strata, with about one block of
-        each in use at any time.
+        table is divided into `lanes * W` contiguous strata, and about one block of each
+        is in use at any time, so that a batch draws on all parts of the table.
         """
         num_blocks, num_lanes = len(self._nonempty_blocks), len(self.lane_bounds) - 1
         num_strata = num_lanes * self._num_interleaved
@@ -110,8 +116,9 @@ class BlockOrder:
         by_stratum = np.argsort(strata, kind="stable")
         blocks, strata = blocks[by_stratum], strata[by_stratum]
         ranks = np.arange(num_blocks) - np.searchsorted(strata, strata)
-        # A stratum rotates through the lanes but keeps its slot among the W interleaved
-        # blocks, so each of its blocks starts as the previous one ends.
+        # A stratum's successive blocks go to successive lanes, but always to the same
+        # one of the W places in a lane's interleaving. Each thus starts about when the
+        # previous one ends, and the stratum has one block in use at a time.
         order = self._permute(num_strata, EPOCH_LEVEL, epoch, index=1)
         slots, lanes = np.divmod(order[strata], num_lanes)
         lanes = (lanes + ranks) % num_lanes
@@ -134,7 +141,8 @@ class BlockOrder:
         num_pieces = min(self._num_interleaved, len(row_counts))
         bounds = row_counts[:, None] * np.arange(num_pieces + 1) // num_pieces
         piece_sizes = np.diff(bounds, axis=1)
-        # Piece `age` of block b belongs to tick b + age, cyclically.
+        # Piece number `age` of block b belongs to tick b + age, wrapping around after
+        # the last tick.
         tick_sizes = sum(np.roll(piece_sizes[:, age], age) for age in range(num_pieces))
         return LaneSchedule(
             first_position,

@@ -1,9 +1,10 @@
 """Reads the columns that a statistical model needs besides inputs and target.
 
 In survival data, the *event* column says whether a row's time ended with the event or
-was censored. An *offset* is added to a regression's linear predictor, and an
-*exposure*, such as a time at risk, is added as its logarithm. Rows of one *cluster*,
-such as one patient, count as dependent in the standard errors.
+was censored, which means that observation ended first. An *offset* is added to a
+regression's linear predictor, and an *exposure*, such as a time at risk, is added as
+its logarithm. Rows of one *cluster*, such as one patient, count as dependent in the
+standard errors.
 
 The module also refuses values that their role rules out, such as a negative time.
 """
@@ -38,14 +39,15 @@ from diamond.runtime.tables.wildcards import select_columns
 
 
 class RoleReader(NamedTuple):
-    """Reads the events, offsets and clusters that `StudyRows.roles` gives a model.
+    """Reads the events, offsets and clusters of rows, for a statistical model.
 
     Attributes:
         config: Table settings.
-        clusters: For each block, the index of each row's `group`. It is empty unless
-            the model has clustered standard errors.
-        amount: The word for a target that cannot be negative, "time" or "count". It is
-            None for other targets.
+        clusters: For each block, the number of each row's cluster. Rows form a cluster
+            if they have the same value in the column that the `group` setting names. It
+            is empty unless the model has clustered standard errors.
+        amount: What the target measures if it cannot be negative, "time" or "count", as
+            error messages call it. It is None for other targets.
     """
 
     config: Table
@@ -68,9 +70,10 @@ class RoleReader(NamedTuple):
         return batch
 
     def read(self, piece: RowBlock, block_index: int, rows: slice) -> Batch:
-        """Reads the roles of a piece of a block, or raises `DataError`.
+        """Reads the events, offsets and clusters of some rows, or raises `DataError`.
 
-        `rows` is the position of the piece within the block `block_index`.
+        `piece` has those rows, and `rows` is their position within the block
+        `block_index`.
         """
         batch = self.make_empty_batch()
         if CLUSTER in batch:
@@ -91,7 +94,7 @@ class RoleReader(NamedTuple):
 def check_logarithms(
     blocks: Sequence[RowBlock], numbers: Sequence[str], model: object
 ) -> None:
-    """Raises `DataError` if the model takes the logarithm of a value that has none."""
+    """Raises `DataError` if the model takes the logarithm of a value of 0 or less."""
     logs = (term for term in get_terms(model) if isinstance(term, Log))
     advice = "give `log` a `plus`, list it in `missing_values`, or filter with `where`"
     for term, block in itertools.product(logs, blocks):
@@ -102,7 +105,7 @@ def check_logarithms(
 
 
 def number_clusters(blocks: Sequence[RowBlock], name: str) -> list[NDArray[np.int32]]:
-    """Returns for each block the index of each row's value in a column.
+    """Numbers a column's distinct values, and returns each row's number by block.
 
     Hashes are not used, since a collision would merge two clusters.
     """
@@ -137,9 +140,9 @@ def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
     column = read_strings(read_complete(block, name))
     names = column.unique().to_pylist()
     events = select_names([value], names)
-    # A word that resembles the event or a missing value is refused, as it would
-    # silently count as censored. `None` is exempt, since it is a likely word for no
-    # event.
+    # A value is refused if it differs from the event's only in case, or looks like a
+    # missing value, as it would silently count as censored. The text `None` is allowed,
+    # since it is a likely way to say that there was no event.
     doubtful = {*map(fold_name, (*MISSING_WORDS, "?", value))} - {"none"}
     if unclear := [x for x in names if x not in events and fold_name(x) in doubtful]:
         advice = f"write it as `{value}`, or list it in `missing_values`"

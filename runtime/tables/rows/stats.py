@@ -1,9 +1,10 @@
 """Scans a table to choose its held-out rows and compute column statistics.
 
 Standardization, imputation, one-hot encoding and class numbering all depend on the full
-table, so it is scanned before the first batch. That takes one pass, or two if a `group`
-or `time` column determines the split. Row blocks are scanned in parallel, reading only
-the required columns, and the partial results are combined with `merge_stats`.
+table, so it is scanned before the first batch. That takes one pass, or two if the
+held-out rows are whole groups, such as patients (the `group` setting), or the latest
+rows (`time`). Row blocks are scanned in parallel, reading only the required columns,
+and the partial results are combined with `merge_stats`.
 """
 
 import functools
@@ -34,15 +35,17 @@ from diamond.runtime.tables.rows.layout import MAX_CLASSES, read_features
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
 Mask = NDArray[np.bool_]
-# Longer tables are subsampled when estimating the time threshold of the split.
+# To hold out the latest rows, the times are sorted to find a threshold. A table with
+# more rows than this is subsampled for that.
 MAX_TIMESTAMPS = 10_000_000
 # A column's distinct values are limited, since each category adds one input to the
 # model.
 MAX_CATEGORIES = 10_000
-# The limit is higher for a model that takes the index of a category.
+# This higher limit replaces `MAX_CATEGORIES` for a model that takes each category as
+# one index, and not as one-hot inputs.
 MAX_CODES = 1_000_000
-# This value stands in place of a limit if the model hashes categories, and so needs no
-# list of them.
+# This value is passed instead of either limit if the model hashes categories. Their
+# values are then neither listed nor limited.
 HASHED = 0
 
 
@@ -52,8 +55,8 @@ class HeldOutSplit(NamedTuple):
     Attributes:
         counts: Number of held-out rows per block. With a threshold, this is empty until
             `scan_rows` has counted them.
-        threshold: Rows whose key (see `read_split_keys`) is at least this value are
-            held out. None if rows are chosen at random or by file.
+        threshold: Rows whose time, or the hash of whose group, is at least this value
+            are held out. None if rows are chosen at random or by file.
     """
 
     counts: tuple[int, ...] = ()
@@ -71,8 +74,9 @@ def split_rows(blocks: Sequence[RowBlock], config: Table) -> HeldOutSplit:
             tuple(block.num_rows if block.is_held_out else 0 for block in blocks)
         )
     if config.held_out == 0 or not (config.group or config.time):
-        # Rounding the cumulative count up holds out at least one row. Rounding to six
-        # decimals first keeps floating-point error from adding another.
+        # `held_out` is the fraction of rows to hold out. The running count over the
+        # blocks is rounded up, so that even a small fraction gives one row. It is first
+        # rounded to six decimals, or 7.0000001 would become 8.
         ends = np.cumsum(count_rows(blocks)) * config.held_out
         ends = np.ceil(np.round(ends, 6)).astype(np.int64)
         return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
@@ -197,12 +201,17 @@ def _needs_means(config: Table) -> bool:
 def _scan_block(
     block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask, limit: int
 ) -> TableStats:
-    """Computes the statistics of one block, weighted if it is read for sums."""
+    """Computes the statistics of one block.
+
+    In learning by sums, a row of weight n counts as n rows, so the means and variances
+    are weighted. In gradient descent, the rows' weights scale only their losses.
+    """
     for_sums = block.file.has_cohort
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
         numbers = read_features(block, layout)[is_train].astype(np.float64)
-    is_finite = np.isfinite(numbers)  # Infinities are refused later.
+    # Infinities are skipped here, and refused when the rows are encoded.
+    is_finite = np.isfinite(numbers)
     shares: NDArray[Any] = is_finite
     total_weight = 0.0
     if config.weight:
@@ -213,8 +222,8 @@ def _scan_block(
     counts = shares.sum(axis=0).astype(np.float64)
     numbers = np.where(is_finite, numbers, 0)
     means = (shares * numbers).sum(axis=0) / np.where(counts, counts, 1)
-    # The mean of a constant column must be exact, or a regression would fit its
-    # rounding error.
+    # The mean of a constant column must be exact. Otherwise subtracting it would leave
+    # a rounding error, which a regression would treat as a real input.
     if for_sums:
         lowest = numbers.min(axis=0, where=is_finite, initial=np.inf)
         highest = numbers.max(axis=0, where=is_finite, initial=-np.inf)
@@ -293,7 +302,7 @@ def read_weights(block: RowBlock, name: str) -> Floats:
 def _count_values(
     block: RowBlock, name: str, kind: ColumnKind, limit: int, is_train: Mask
 ) -> dict[Any, int]:
-    """Counts the training rows of each value. One that is only held out gets 0."""
+    """Counts the training rows of each value, with 0 if all its rows are held out."""
     with block.wrap_errors(name):
         column = block.read_column(name)
         column = read_strings(column) if kind == "text" else column

@@ -3,8 +3,8 @@
 `BlockOrder` defines the shuffle and this module performs the reads. Each batch is split
 into *lanes*, row ranges that are fed by different blocks. A lane's rows arrive in
 *ticks*: shuffled buffers that hold one *piece* from each of several blocks. A block's
-*age* is the number of ticks since it was first used, and selects its piece. While one
-tick is consumed, a thread pool loads the next.
+*age* is the number of ticks since it was first used, and a tick takes the block's piece
+of that number. While one tick is consumed, a thread pool loads the next.
 """
 
 import functools
@@ -38,8 +38,8 @@ from diamond.runtime.tables.rows.order import BlockOrder
 # About this many held-out examples are evaluated at most, which is enough to measure an
 # accuracy to about 0.2%.
 MAX_HELD_OUT = 100_000
-# The held-out examples form one array, in which one-hot categories can be very wide.
-# Their part of that array is limited to this size.
+# The held-out examples form one array, in which one-hot categories can be very wide. If
+# the one-hot columns would take more bytes than this, fewer rows are evaluated.
 MAX_ONE_HOT_BYTES = 128 * 2**20
 
 
@@ -54,10 +54,11 @@ class StreamedTable:
 
     Attributes:
         num_examples: Number of training examples.
-        train_counts: The same for each block.
+        train_counts: Number of training examples in each block.
         num_classes: Number of classes. None for regression and binary cross-entropy.
         fingerprint: Digests that identify the files.
-        counts: Example counts. Only held-out rows that are evaluated are included.
+        counts: The numbers of training examples, of held-out examples and of examples
+            in each class. The held-out number covers only the rows that are evaluated.
 
     Raises:
         DataError: If `batch_size` exceeds the size of the training set.
@@ -95,7 +96,7 @@ class StreamedTable:
         ]
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns `rows` of a step's batch, reading only the overlapping lanes."""
+        """Returns `rows` of a step's batch, and reads only the lanes that have them."""
         epoch, step_in_epoch = divmod(step, self._order.steps_per_epoch)
         start, stop, _ = rows.indices(self._order.batch_size)
         lane_rows = {}
@@ -140,8 +141,8 @@ class StreamedTable:
         for examples, is_held_out in self._reader.iter_pieces(block_index):
             if is_held_out.any():
                 rows = np.flatnonzero(~is_held_out)
-                # Unlike `select_rows`, this indexing keeps the values of a column
-                # together in memory.
+                # Unlike `select_rows`, this indexing keeps the matrix column-major, as
+                # it was read for learning by sums.
                 examples = {k: x.T.take(rows, axis=-1).T for k, x in examples.items()}
             for start in range(0, len(examples["y"]), size):
                 yield self._expand(select_rows(examples, slice(start, start + size)))
@@ -175,7 +176,8 @@ def _choose_held_out_blocks(held_out_counts: Integers) -> list[int]:
 class _LaneReader:
     """Reads the rows of one lane, loading one tick ahead.
 
-    All state is a cache, so steps may be requested in any order.
+    The reader keeps nothing that it cannot read again, so steps may be requested in any
+    order.
     """
 
     reader: ExampleReader
@@ -221,10 +223,12 @@ class _LaneReader:
         schedule = self.order.schedule_lane(epoch, self.lane_index)
         keys = [(epoch, position) for position in schedule.list_positions(tick)]
         pieces = []
-        # Adjacent ticks share most blocks, so concurrent loads would read them twice.
+        # Adjacent ticks share most blocks. The lock keeps two ticks that load at the
+        # same time from both reading them.
         with self._lock:
-            # Old pieces are evicted first to limit peak memory, since a new epoch
-            # replaces every block.
+            # The pieces of blocks that this tick does not use are dropped before any is
+            # read. A new epoch replaces every block, and would otherwise double the
+            # memory.
             self._pieces = {key: self._pieces.get(key, {}) for key in keys}
             for age, key in enumerate(keys):
                 if age not in self._pieces[key]:

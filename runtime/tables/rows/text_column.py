@@ -1,9 +1,9 @@
 """Tokenizes a table's column of free text, for a model such as a text classifier.
 
 The model is one that `diamondc import` has converted, and the tokenizer comes from its
-folder. Rows stay text until they are in a batch. Padded tokens mostly take more memory
-than the text, and a streamed table would have to tokenize many blocks before its first
-step.
+folder. Rows stay text until they are in a batch, for two reasons. Padded tokens usually
+take more memory than the text. And a streamed table reads many blocks before its first
+step, which would all have to be tokenized.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,8 +27,11 @@ from diamond.runtime.tables.files.columns import read_strings
 from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.files.source import RowBlock, count_rows
 
-TEXTS_PER_CALL = 256  # The tokenizer needs many times the memory of its texts.
-# Only the head of a long text is tokenized at first. The head has this many characters
+# The tokenizer needs many times the memory of its texts, so it gets only this many at
+# once.
+TEXTS_PER_CALL = 256
+# The model takes a limited number of tokens, so at first only the *head* of a long text
+# is tokenized, which is the end that the model keeps. The head has this many characters
 # for each token that the model takes.
 HEAD_CHARACTERS = 32
 # Python needs about this many bytes for a text, besides its characters.
@@ -42,9 +45,11 @@ class TextColumn(NamedTuple):
     name: str
     tokenizer: Any  # The tokenizer is set neither to cut nor to pad.
     length: int  # An example has this many tokens.
-    room: int  # This many of them are left for the text, after the special tokens.
+    # This many of those tokens are left for the text, since special tokens such as
+    # `[CLS]` take the rest.
+    room: int
     cut_side: str
-    # This is the mean memory of a row, once `survey` has measured it.
+    # A row takes this many bytes on average, once `survey` has measured it.
     row_bytes: int = 0
 
     def read(self, block: RowBlock) -> NDArray[Any]:
@@ -75,9 +80,9 @@ class TextColumn(NamedTuple):
                 part = [text.decode() for text in texts[start : start + TEXTS_PER_CALL]]
                 heads = encode([text[head] for text in part])
                 for text, encoding in zip(part, heads, strict=True):
-                    # The rest of a text may change the tokens near the end of its head.
-                    # If the head has few tokens to spare, the whole text is therefore
-                    # tokenized.
+                    # Cutting a text may change the tokens near the cut. If the head has
+                    # less than twice the tokens that the model takes, those might reach
+                    # the model, so the whole text is tokenized.
                     is_short = len(text) > size and len(encoding) < 2 * self.length
                     yield encode([text])[0] if is_short else encoding
 
@@ -86,8 +91,9 @@ class TextColumn(NamedTuple):
     ) -> "TextColumn":
         """Reads all texts, warns of empty and overlong ones, and sets `row_bytes`.
 
-        In training, `root` is the directory that has the cache. It is None for rows to
-        predict, whose counts are not cached and which may all be empty.
+        In training, `root` is the directory under which the counts for a large table
+        are cached. It is None for rows to predict. Nothing is cached then, and it is no
+        error if all texts are empty.
         """
         num_rows = int(count_rows(blocks).sum())
 
@@ -117,7 +123,7 @@ class TextColumn(NamedTuple):
 
 
 def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | None:
-    """Loads the tokenizer of the imported model in `folder`, if there is a `text`."""
+    """Loads the tokenizer of the imported model in `folder`, for a column of texts."""
     if not (folder and config.text):
         return None
     folder.check_source("table")
@@ -128,9 +134,11 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
     with as_data_error(f"{folder.path} has no valid tokenizer", (Exception,)):
         tokenizer = Tokenizer.from_buffer(data := files["tokenizer.json"])
         if isinstance(tokenizer.model, models.Unigram):
-            # The vocabulary is parsed again by Python, as `transformers` does it. The
-            # two parsers may differ in the last bit of a score, which decides ties
-            # between tokenizations.
+            # The library `transformers` parses the vocabulary's JSON in Python, and
+            # `tokenizers` in Rust. The two may differ in the last bit of a token's
+            # score, which decides ties between tokenizations. The vocabulary is
+            # therefore parsed again in Python, to get the same tokens as
+            # `transformers`.
             model = parse_json(data)["model"]
             options = model.get("unk_id"), model.get("byte_fallback", False)
             tokenizer.model = models.Unigram([*map(tuple, model["vocab"])], *options)
@@ -139,8 +147,8 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
         tokenizer.encode_special_tokens = bool(settings.get("split_special_tokens"))
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    # The tokenizer's random dropout is turned off, since a batch must depend on the
-    # step alone.
+    # The tokenizer's random dropout is turned off, since a step must get the same batch
+    # again when a run resumes.
     if hasattr(tokenizer.model, "dropout"):
         tokenizer.model.dropout = None
     if (room := folder.length - tokenizer.num_special_tokens_to_add(False)) < 1:

@@ -2,9 +2,9 @@
 
 A site is one holder of data. If each has files of its own, `disclose` makes the *scan*
 that it tells the others, with the names and statistics of its columns, and `agree`
-merges the scans of all. If there is only one table, `open_whole` opens it, and may deal
-its rows to simulated sites. `TABLES` offers these functions as a `Source`
-(`data/source.py`).
+merges the scans of all. If there is only one table, `open_whole` opens it, and may
+divide its rows among simulated sites. `TABLES` bundles these functions as a `Source`,
+the interface that each kind of data implements (`data/source.py`).
 """
 
 import functools
@@ -58,7 +58,8 @@ def disclose(table: ScannedTable) -> Scan:
 
     Raises:
         DataError: If the targets are not valid classes. The error comes before the scan
-            is made, so that such values never leave the site.
+            is made, because a scan lists every distinct target, and would send out
+            measurements that were mistaken for classes.
     """
     targets = tuple(target for target, _ in table.stats.target_counts)
     if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
@@ -68,20 +69,21 @@ def disclose(table: ScannedTable) -> Scan:
         # the real values.
         targets = (0.0, 0.5, 1.0)
     elif len(targets) > 2:
-        # One or two values are not checked yet, since the classes of other sites may
-        # make them valid.
-        # The row count is given as unlimited, since the rows of all sites decide
-        # whether a class index is plausible.
+        # This call only checks that the targets are valid classes. A site with one or
+        # two distinct targets skips it, since the classes of other sites may make them
+        # valid. A class index must be below the number of rows of all sites, which is
+        # not known yet, so no bound is passed.
         choose_class_encoding(
             table.layout.target, targets, table.options.loss, sys.maxsize
         )
-    # The count of a class is cut to 0 or 1. That suffices to warn of a class on which
-    # no site trains.
+    # The count of a class is capped at 1, so that its size stays at the site. That
+    # still suffices to warn of a class on which no site trains.
     counts = dict(table.stats.target_counts)
     is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
     stats = table.stats._replace(target_counts=is_trained)
     scan = Scan(table.layout, stats, Remarks(list(table.unmatched), table.declarations))
-    # A private run sends no profile, since its means would have no noise.
+    # The profile has the columns' rough means, by which sites compare their units. They
+    # have no noise, so a run with differential privacy does not send them.
     if table.options.is_private:
         return scan
     if not table.is_large:
@@ -101,8 +103,8 @@ def agree(
     """Returns a function that opens a site's table with the statistics of all sites.
 
     `tables` has the tables of the local sites. `values` has the JSON of each site's
-    scan, or None for a site that is absent. `is_whole` says that every site has sent
-    its own.
+    scan, or None for a site that is absent. `is_whole` says that these scans cover the
+    rows of all sites.
     """
     scans = {site: to_scan(value) for site, value in enumerate(values) if value}
     layout = scans[min(scans)].layout
@@ -111,7 +113,9 @@ def agree(
 
     def open_site(site: int, log: LogFn) -> Dataset:
         table = tables[site]
-        # Another site has the value, but this one may spell it otherwise.
+        # The scheme names these values, and no row of this site has them. That is only
+        # a warning, since other sites may have them, but it can mean that this site
+        # spells them differently.
         for error in table.unmatched.values():
             table.options.log(as_warning(f"at site {site}, {error}"))
         return table.open(log, stats)
@@ -140,12 +144,14 @@ def _merge_sites(
     Args:
         table: The table of a local site.
         scans: The scan of each site that takes part.
-        is_whole: Whether each site has sent its own scan.
-        is_masked: Whether the scheme has masked sums. The moments are then added up as
-            in `moments.py`, so that a simulation gives the same bits as real sites.
+        is_whole: Whether the scans cover the rows of all sites.
+        is_masked: Whether the scheme has masked sums. The means and variances are then
+            computed from exact totals as in `moments.py`, so that a simulation gives
+            the same bits as real sites.
 
     Raises:
-        DataError: If the sites have different columns, or none has a stated value.
+        DataError: If the sites have different columns, or the scheme names a value that
+            no site has.
     """
     first_site = min(scans)
     site_stats, declarations, unmatched = [], list[Any](), table.unmatched
@@ -169,7 +175,7 @@ def _merge_sites(
 
 
 def open_whole(table: ScannedTable, options: ReadOptions, num_sites: int) -> Dataset:
-    """Opens a table, and deals its rows to sites if the options have a partition."""
+    """Opens a table, and divides its rows among sites if there is a partition."""
     partition, log = options.partition, options.log
     if partition is None:
         return table.open(log)
@@ -225,7 +231,11 @@ def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Intege
 
 
 def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
-    """Refuses a group with rows at two sites, which would count as two clusters."""
+    """Refuses a group of dependent rows, such as a patient's, that spans two sites.
+
+    Each site would count its part as an independent cluster, and the clustered standard
+    errors would be wrong.
+    """
     own = [np.unique(clusters[site.train_rows]) for site in data.datasets.values()]
     if np.bincount(np.concatenate(own)).max() > 1:
         raise DataError(
@@ -238,9 +248,10 @@ def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
 def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[Flow]:
     """Counts the rows that each site has left out, held out and used.
 
-    The table has been dealt to the sites. Under `partition = column`, `values` has each
-    site's value in that column, by which rows that were left out are attributed to it.
-    Other such rows are counted in a last entry without a site.
+    The table's rows have been divided among simulated sites. If a column says which
+    site a row belongs to (`partition = column`), `values` has each site's value in that
+    column. A row that was left out is then counted for its site. Left-out rows whose
+    site is unknown are counted in a last entry without a site.
     """
     cohort, partition = table.cohort, table.config.partition
     left_out = [Counter[str]() for _ in data.datasets]

@@ -1,11 +1,12 @@
-"""Compares the sites' tables before training, to find other codes or units.
+"""Compares the sites' tables before training, to find mismatched codes or units.
 
-A model trains without any error on a column that is in pounds at one site and in
-kilograms at another, and is then wrong. This module prints each column's labels, scale
-and share of missing values side by side, and reports the differences. It uses only the
-*scans*, which are the statistics that sites have told each other (`tables/scans.py`). A
-*grave* difference points to another meaning (`meanings.py`) and stops a new run. Others
-are warnings.
+Training raises no error for a column that is in pounds at one site and in kilograms at
+another, but the model is then wrong. This module prints each column's *labels* (its
+distinct values), *scale* (its mean and standard deviation) and share of missing values
+for all sites side by side, and reports the differences. It uses only the *scans*, which
+are the statistics that sites have told each other (`tables/scans.py`). A *grave*
+difference suggests that the column means something else at one site (`meanings.py`) and
+stops a new run. Other differences only cause warnings.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +24,8 @@ WAY_OUT = (
     "(--site-data), or, if the difference is real, list the column in "
     "`may_differ` of the scheme's table"
 )
-# A column with more labels holds identifiers, which sites need not share.
+# A column with more labels than this is taken to hold identifiers, which sites need not
+# share, so its labels are not compared.
 MAX_LABELS = 100
 # Two sites' shares of missing values may differ by this many percentage points without
 # a warning.
@@ -32,7 +34,11 @@ MAX_LINES, SITES_PER_TABLE = 30, 4
 
 
 class Column(NamedTuple):
-    """What one site says of one column. See `Profile` for `gaps` and `scale`."""
+    """What one site says of one column.
+
+    `gaps` is the percentage of missing values, or None if the site's policy withholds
+    it. `scale` is empty unless the site has sent a mean and a standard deviation.
+    """
 
     labels: meanings.Labels = frozenset()
     gaps: int | None = 0
@@ -60,7 +66,8 @@ class Difference(NamedTuple):
     """How one site differs from the others in one column.
 
     The `phrase` follows "site N" in a message. The difference is grave if it suggests
-    that the column has another meaning there, and not just other patients.
+    that the column has another meaning there, and not just that the site has a
+    different population.
     """
 
     site: int
@@ -113,7 +120,8 @@ def compare_sites(
     """Logs the sites' columns side by side, and warns of mild differences.
 
     The result is the grave differences, which the caller must act on, and the mild
-    ones. Both leave out the columns that the table's `may_differ` lists.
+    ones. Both leave out the columns for which the user has accepted differences, in the
+    table's `may_differ` setting.
     """
     columns = tabulate(dict(sorted(scans.items())))
     patterns = getattr(config, "may_differ", ())
@@ -147,8 +155,9 @@ def compare_sites(
 def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool]:
     """Returns a test of whether two sites mean different things by a column.
 
-    The test needs the column at all sites, since the labels of a third site can show
-    that two others merely have different parts of one list.
+    The test needs the column at all sites, since two sites with different labels are
+    not in conflict if a third site has labels of both. All three then probably use one
+    coding, and each has only some of its values.
     """
     label_sets = {column.labels for column in by_site.values()}
 
@@ -171,7 +180,8 @@ def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
         for site, own in by_site.items()
     }
     # Of two sites in conflict, the one that conflicts with fewer sites is taken to be
-    # right. A tie goes to the first.
+    # right. A tie goes to the site with the lower index. Sites that have sent a scale
+    # rank before those that have not.
     ranking = sorted(by_site, key=lambda x: (not by_site[x].scale, len(rivals[x])))
     admitted: list[int] = []
     for site in ranking:

@@ -1,7 +1,9 @@
 """Joins the tables of several parties by a key, for vertical federated learning.
 
-Each *party* holds different columns of the same examples, and its files are opened only
-by the processes that host it. The join takes three rounds, in which a party discloses:
+Each *party* holds different columns of the same examples. The *key* is a column that
+identifies an example at all parties, such as a patient ID. A party's files are opened
+only by the processes that run that party. The join takes three rounds, in which a party
+discloses:
 
 1. its column names and a hash of each key,
 2. any column that all parties need, such as the target, for the common keys,
@@ -74,7 +76,7 @@ class Parties(NamedTuple):
     """The parties of a join, as one process sees them.
 
     Attributes:
-        local: Indices of the parties that this process hosts.
+        local: Indices of the parties that this process runs.
         num_parties: Total number of parties.
         gather_results: Runs a function in every process and returns all results.
     """
@@ -147,7 +149,8 @@ class _EncodedParty(NamedTuple):
 
     width: int
     file_digests: dict[str, str]
-    # It is None if it must stay with the party.
+    # The preprocessing has the columns' means and categories. It is None if those must
+    # stay with the party.
     preprocessing: Mapping[str, Any] | None
 
 
@@ -157,8 +160,10 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     Every process must call this, since it communicates with the others.
 
     Args:
-        config: Table settings, with a `key` and a `{party}` placeholder in `files`.
-        options: How to read them. Their `log` is told of skipped rows.
+        config: Table settings, in which `key` names the column to join by, and the
+            pattern `files` has a `{party}` placeholder for the party's index.
+        options: How to read the files. Its `log` receives a note on the rows whose key
+            some party lacks, which are skipped.
         parties: The local parties, and the connection to the remote ones.
 
     Returns:
@@ -197,7 +202,8 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
         )
     _log_skipped_rows(key, common, key_hashes, files, log)
 
-    # In round 2, the owner of each shared column sends its values for those keys.
+    # In round 2, each column that all parties need, such as the target, is sent for the
+    # common keys by the party that has it.
     def share_columns(party: int) -> tuple[None, dict[str, list[Any]]]:
         columns = [name for name, owner in owners.items() if owner == party]
         table = files[party].read(columns, order) if columns else {}
@@ -233,11 +239,12 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     datasets, disclosed = parties.run_round(
         encode_party, " (rows numbered in target order)"
     )
-    # The tuples have arrived as JSON lists.
+    # The descriptions were sent as JSON lists, so their fields get their names back.
     encoded = [_EncodedParty(*fields) for fields in disclosed]
 
-    # Private preprocessing is replaced by a file name. The hash in the name prevents a
-    # mix-up with a file from other data or settings.
+    # A party whose means and categories must stay private saves them in a local file,
+    # and the run records only that file's name. The hash in the name prevents a mix-up
+    # with a file from other data or settings.
     file_digests = tuple(party.file_digests for party in encoded)
     identity = repr((dataclasses.replace(config, batch=1), file_digests, order))
     cache_key = make_cache_key(identity.encode())
@@ -325,7 +332,7 @@ def _open_files(config: Table, options: ReadOptions, key: str) -> PartyFiles:
 def _find_owners(
     config: Table, column_names: Sequence[Sequence[str]]
 ) -> dict[str, int]:
-    """Maps each shared column to its only owner, given each party's column names."""
+    """Maps each column that all parties need to the one party that has it."""
     owners = {}
     for role, name in list_shared_columns(config).items():
         match_columns([name], itertools.chain(*column_names), role)
@@ -380,8 +387,9 @@ def _select_party_columns(
 
     inputs = match_local(config.inputs, "inputs")
     categories = match_local(config.categories, "categories")
-    # The test is on `config.inputs`, and not on `inputs`. If the patterns match only
-    # other parties' columns, this party must not fall back to using all of its own.
+    # A party uses all its columns only if the scheme lists no inputs at all, so the
+    # test is on `config.inputs`. The local `inputs` is also empty if the scheme's
+    # patterns match only other parties' columns.
     selection = {*inputs, *categories} if config.inputs else set(column_names[party])
     selection -= {config.key, *shared}
     columns = [name for name in column_names[party] if name in selection]

@@ -2,8 +2,9 @@
 
 Sites such as hospitals have different patients, so a difference alone proves nothing.
 These rules of thumb look for the patterns that another coding or another unit produces,
-and that another population rarely does. A category is judged by its *labels*, which are
-its distinct values, and a number by its *scale*.
+and that another population rarely does. A categorical column is judged by its *labels*,
+which are its distinct values, and a numeric column by its *scale*, which is its mean
+and standard deviation.
 """
 
 import math
@@ -14,8 +15,9 @@ from diamond.runtime.tables.values import Value, parse_number
 
 Labels = frozenset[str]
 Scale = Sequence[float]  # A scale is a mean and a standard deviation.
-# Two lists of labels with nothing in common may be translations of each other up to
-# this length. Longer ones are more likely the names of wards or doctors.
+# If two sites have equally many labels and none in common, the labels may be the same
+# words in two languages. That is assumed for up to this many labels. Longer lists are
+# more likely the names of each site's own wards or doctors.
 MAX_TRANSLATED = 5
 BINARY_CODES = [{0, 1}, {1, 2}, {-1, 1}]
 # These slopes and shifts convert degrees Celsius to Fahrenheit and to Kelvin.
@@ -23,7 +25,7 @@ FROM_CELSIUS = (1.8, 32.0), (1.0, 273.15)
 
 
 def have_other_codes(a: Labels, b: Labels, elsewhere: Labels) -> bool:
-    """Returns whether two sites seem to have other labels for the same things.
+    """Returns whether two sites seem to use different labels for the same things.
 
     Args:
         a: The labels of one site.
@@ -34,14 +36,15 @@ def have_other_codes(a: Labels, b: Labels, elsewhere: Labels) -> bool:
     # A label is spelled in two ways, such as `1.0` and `1`, or `Yes` and `yes`.
     if only_a & only_b:
         return True
-    # If other sites have labels from both sides, the two sites probably have different
-    # parts of one list.
+    # If other sites have some labels that only `a` has and some that only `b` has, then
+    # all probably use one coding, and these two sites merely have different values of
+    # it.
     is_apart = not ((a - b) & elsewhere and (b - a) & elsewhere)
     if only_a and all({*map(_normalize, x)} in BINARY_CODES for x in (a, b)):
         return is_apart
     if min(len(only_a), len(only_b)) < 2:
         return False
-    # One site has numbers, and the other has words.
+    # The codings differ if one site has numbers where the other has words.
     if {*map(type, only_a)}.isdisjoint(map(type, only_b)):
         return True
     if any(char.isdigit() for label in a ^ b for char in label):
@@ -59,8 +62,9 @@ def have_other_units(a: Scale, b: Scale) -> bool:
     (low, narrow), (high, wide) = sorted((a, b), key=lambda x: math.hypot(*x))
     if not (narrow and wide):
         return False
-    # A change of unit multiplies the values and their spread by the same factor. A
-    # temperature is also shifted, which the last test covers.
+    # A change of unit multiplies the values and their spread by the same factor. Only a
+    # large factor counts, since a small one may come from another population. A
+    # temperature is also shifted, so the final test tries the conversions from Celsius.
     factor, stretch = math.hypot(high, wide) / math.hypot(low, narrow), wide / narrow
     gap = abs(high - low) / (narrow + wide)
     if min(factor, stretch) >= 25 or (factor >= 8 and 0.5 < factor / stretch < 2):

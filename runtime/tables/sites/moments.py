@@ -2,10 +2,11 @@
 
 Under *masked sums*, a form of secure aggregation, nobody sees the numbers of one site,
 but only their totals over all sites. A site therefore sends its *scan*
-(`tables/scans.py`) with the moments blanked, and contributes each feature's count, sum
-and sum of squares to a masked total. The totals give the mean and the variance of all
-rows. The sums are exact fractions, so that subtracting the squared mean loses no
-digits.
+(`tables/scans.py`) with its *moments*, the counts, means and variances of the features,
+set to zero, and contributes each feature's count, sum and sum of squares to a masked
+total. The totals give the mean and the variance of all rows. The sums are exact
+fractions, because the variance is the mean square minus the squared mean, and in
+floating point that subtraction could lose most digits.
 """
 
 import json
@@ -26,8 +27,8 @@ from diamond.runtime.tables.sites import meanings
 def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
     """Returns the numbers that a site adds to the masked totals.
 
-    The first is the total weight of its rows. Each feature's count, sum and sum of
-    squares follow, in the order of `layout`.
+    `value` is the site's scan. The first number is the total weight of its rows. Each
+    feature's count, sum and sum of squares follow, in the order of `layout`.
     """
     stats = align_scan(to_scan(value), layout).stats
     sums = [Fraction(stats.total_weight)]
@@ -38,16 +39,20 @@ def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
 
 
 def blank_scan(value: Any) -> Scan:
-    """Returns a scan without its moments and profile, which may be sent unmasked."""
+    """Returns the part of a scan that may be sent unmasked.
+
+    The moments are set to zero. The profile, which has each column's rough mean and
+    share of missing values, is removed.
+    """
     layout, stats, remarks, _ = to_scan(value)
     zeros = [(0.0, 0.0, 0.0)] * len(stats.counts)
     return Scan(layout, _replace_moments(stats, 0.0, zeros), remarks)
 
 
 def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
-    """Returns the sites' scans as JSON, with the totals of all sites in the first.
+    """Returns the sites' scans as JSON, with the totals of all sites in the first scan.
 
-    The other scans get zero rows, so merging the scans gives the totals.
+    The other scans claim to have no rows, so merging the scans gives the totals.
     """
     blanks = list(map(blank_scan, values))
     stats = [scan.stats._replace(num_rows=0, num_train=0) for scan in blanks]
@@ -81,7 +86,7 @@ def _replace_moments(
 def find_unlike_columns(
     layout: ColumnLayout, own: Sequence[Fraction], totals: Sequence[Fraction]
 ) -> Iterator[tuple[str, str]]:
-    """Yields each column whose scale at this site is far from that of the others.
+    """Yields each column whose mean or spread here is far from the other sites'.
 
     `own` is this site's result of `list_sums`, and the others' sums are the `totals`
     minus it. Each column's name comes with a phrase for a warning.
@@ -89,7 +94,8 @@ def find_unlike_columns(
     others = [total - x for total, x in zip(totals, own, strict=True)]
     widths = zip(layout.numbers, layout.widths, strict=True)
     names = [x for name, width in widths for x in [""] * width or [name]]
-    # The lists of moments are empty if the table's settings need no means.
+    # The lists of moments are empty if the table's settings need no means, and nothing
+    # is compared then.
     for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=False):
         if name and all(count > 1 and squares > 0 for count, _, squares in pair):
             a, b = ([mean, (squares / count) ** 0.5] for count, mean, squares in pair)

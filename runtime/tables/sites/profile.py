@@ -1,9 +1,9 @@
 """Measures a table's *profile*, by which its columns are compared between sites.
 
 The profile has each column's share of missing values, and the rough mean and standard
-deviation of each numeric column. `comparison.py` uses it to find other units, and
-training does not use it. The profile leaves the site, so a figure is withheld if it
-stands on fewer rows than the site's policy allows.
+deviation of each numeric column. `comparison.py` uses it to find columns whose unit
+differs between sites. Training does not use it. The profile leaves the site, so a
+figure is withheld if it is computed from fewer rows than the site's policy demands.
 """
 
 import functools
@@ -21,7 +21,8 @@ from diamond.runtime.tables.rows.stats import make_held_out_mask
 from diamond.runtime.tables.scans import MAX_VALUE, Profile, list_measured
 
 TAIL = 0.02  # This share of the values at each end is clipped (winsorized).
-MIN_SCALE_ROWS = 10  # Fewer rows say too little about a column's unit.
+# A mean of fewer rows than this says too little about a column's unit, and is omitted.
+MIN_SCALE_ROWS = 10
 MAX_SCALE_ROWS = 1_000_000  # A longer table is measured on evenly spaced blocks.
 
 
@@ -46,7 +47,8 @@ def make_profile(table: ScannedTable) -> Profile:
 def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
     """Returns the percentage of missing values in each column that has any.
 
-    It is None if the policy withholds a count that the percentage would reveal.
+    A percentage is None if it would reveal a count of rows that is too small for the
+    site's policy, such as that of the rows with or without the value.
     """
     cohort, gaps = table.cohort, Counter[str]()
     num_incomplete = cohort.left_out.get("incomplete", 0)
@@ -68,7 +70,11 @@ def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
 def _measure_scale(
     table: ScannedTable, name: str, is_train: NDArray[np.bool_], tally: RowTally
 ) -> list[float] | None:
-    """Returns a column's rounded mean and deviation, or None if they must not leave."""
+    """Returns a column's rounded mean and standard deviation.
+
+    The result is None if the training rows have too few values for the figures to be
+    useful or to leave the site.
+    """
     parts = []
     for block in table.blocks:
         with block.wrap_errors(name):
@@ -81,7 +87,9 @@ def _measure_scale(
     # by the mean.
     ordered, tail = np.sort(values), math.ceil((len(values) - 1) * TAIL)
     values = values.clip(ordered[tail], ordered[-1 - tail])
-    # If all but a few rows have one value, the moments would give those rows away.
+    # If all but a few rows have one value, the mean and the deviation would give away
+    # the values of those few. So only the rows that differ from the most common value
+    # count towards the minimum number of rows.
     distinct, counts = np.unique(values, return_counts=True)
     tally.add(name, rows[values != distinct[counts.argmax()]])
     if name in tally.list_small():

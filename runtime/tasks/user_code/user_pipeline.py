@@ -3,7 +3,8 @@
 The module must have the attributes `embed`, `blocks` and `head`, and calling it must
 compute `head(blocks[-1](... blocks[0](embed(x))))`. The blocks are distributed over the
 stages and must not share parameters. `embed` and `head` are replicated on every stage,
-so their weights may be tied. The `pipeline_checks` module verifies these conditions.
+so these two may share parameters, as tied embeddings do. The `pipeline_checks` module
+verifies these conditions.
 """
 
 from typing import Any, NamedTuple
@@ -27,7 +28,7 @@ from diamond.runtime.tasks.stages import Stages
 
 
 class EmbedAndHead(nnx.Module):
-    """Holds both ends of a model in one module, which preserves tied weights."""
+    """Holds `embed` and `head` in one module, so shared parameters stay shared."""
 
     def __init__(self, module: Any) -> None:
         self.embed = module.embed
@@ -78,8 +79,10 @@ def make_stages(module: SplitModule, casts: PrecisionCasts) -> Stages:
     def embed(ends: Any, call: ModelCall) -> Any:
         x = ends.embed(*call.positional)
         # `nnx.Embed` returns the dtype that it was constructed with, even if its
-        # parameters were cast. All blocks need the same input dtype, so promote `x` to
-        # the dtype that a block returns. `check_stages` rejects anything but one array.
+        # parameters were cast. The first block must get the same dtype as the later
+        # ones, so `x` is promoted to the dtype that a block returns. If `x` or a
+        # block's output is not a single array, nothing is done here, since
+        # `check_stages` refuses that model.
         y = jax.eval_shape(lambda *args: module.block.apply(*args), block_params, x)
         dtypes = [leaf.dtype for leaf in jax.tree.leaves((x, y))]
         if len(dtypes) == 2 and jnp.promote_types(*dtypes) == dtypes[1]:

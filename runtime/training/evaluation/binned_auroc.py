@@ -2,8 +2,9 @@
 
 The area depends on the order of all examples' scores, which no single *site*, or holder
 of data, knows. So each site sends histograms of its scores, one for the positive and
-one for the negative examples. Their sums give the area, and a bound on the error that
-the bins cause. `bins.py` makes sure that no count is small enough to reveal an example.
+one for the negative examples. The histograms' sums over all sites give the area, and a
+bound on the error that the bins cause. `bins.py` makes sure that no count is small
+enough to reveal an example.
 """
 
 from collections.abc import Sequence
@@ -28,7 +29,10 @@ _EDGES = np.sinh(np.linspace(-4, 4, NUM_SCORE_BINS - 1))
 
 
 class BinnedAuroc(NamedTuple):
-    """Counts the examples of one site, with at least `min_rows` behind each count."""
+    """Makes the histograms of one site's scores.
+
+    Each count is 0 or at least `min_rows`, as the site's policy demands.
+    """
 
     loss: CrossEntropy | BinaryCrossEntropy
     num_outputs: int
@@ -36,16 +40,17 @@ class BinnedAuroc(NamedTuple):
 
     @property
     def layout(self) -> tuple[str, tuple[int, ...]]:
-        """The dtype and the shape of the counts, whose first dim is the ROC curve.
+        """The dtype and the shape of the counts, `[curves, 2, 2, bins]`.
 
-        Each output has a curve. The two curves of two classes have the same area, so
-        only one is counted.
+        Each output of the model has an ROC curve. With two classes, both curves have
+        the same area, so only one is counted. The other dims are those of
+        `count_by_label`.
         """
         is_pair = isinstance(self.loss, CrossEntropy) and self.num_outputs == 2
         return "uint32", (1 if is_pair else self.num_outputs, 2, 2, NUM_SCORE_BINS)
 
     def mark_targets(self, targets: Array) -> Array:
-        """Returns `[examples, outputs]` of 1 or 0, and -1 for an ignored example.
+        """Returns `[examples, outputs]`: 1 if positive, 0 if negative, -1 if ignored.
 
         Raises:
             DataError: If a class has some examples, but fewer than `min_rows`.
@@ -64,7 +69,7 @@ class BinnedAuroc(NamedTuple):
         return np.asarray(labels)
 
     def tally(self, logits: Array, targets: Array) -> Array:
-        """Returns the counts that leave the site."""
+        """Returns the histograms of the scores, which the site sends to the others."""
         labels, (dtype, shape) = self.mark_targets(targets), self.layout
         scores = logits.reshape(labels.shape).astype(np.float64)
         # Each class is scored by its log odds against all other classes.

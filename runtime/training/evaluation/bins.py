@@ -5,8 +5,8 @@ is 0 or covers at least `min_rows` rows. To meet that demand, the rows of a hist
 are gathered into *pools* of at least that size, and each pool is counted in one bin.
 
 Rows are moved to other bins and never suppressed. So the total stays what it was, and
-neither a count nor a difference between the total and some counts lies between 1 and
-`min_rows - 1`.
+nobody can recover a small count by subtracting the other counts from it: every such
+difference is also 0 or at least `min_rows`.
 """
 
 from typing import Any
@@ -32,9 +32,11 @@ def check_total(total: int, min_rows: int, subject: str, advice: str) -> None:
 def pool_counts(counts: Array, min_rows: int) -> Array:
     """Returns counts that are 0 or at least `min_rows`, with the same total.
 
-    The running total is rounded to the nearest one allowed, so rows move both ways. The
-    rounded running total errs by at most `min_rows / 2`, and among the last rows by
-    less than `min_rows`.
+    Bin by bin, the cumulative count is rounded to the nearest value that leaves neither
+    this bin nor the remaining ones with between 1 and `min_rows - 1` rows. Rows can
+    thus move to an earlier bin or a later one. The cumulative count errs by at most
+    `min_rows / 2`, or by less than `min_rows` near the end, where the last pool must be
+    filled.
 
     Raises:
         DataError: If the total itself is too small.
@@ -53,7 +55,8 @@ def pool_counts(counts: Array, min_rows: int) -> Array:
         allowed = [placed, total]
         if total - placed >= 2 * min_rows:
             allowed.append(min(max(due, placed + min_rows), total - min_rows))
-        allowed.sort(reverse=num_pools % 2 == 1)  # Ties go down and up in turn.
+        # Ties are rounded down and up in turn, so that rows do not drift one way.
+        allowed.sort(reverse=num_pools % 2 == 1)
         nearest = min(allowed, key=lambda count: abs(count - due))
         pooled[index] = nearest - placed
         placed, num_pools = nearest, num_pools + (nearest > placed)
@@ -61,7 +64,9 @@ def pool_counts(counts: Array, min_rows: int) -> Array:
 
 
 def find_pool_ranges(bins: Array, min_rows: int) -> tuple[Array, Array]:
-    """Returns the first and the last bin of each row's pool, given the row's own.
+    """Returns the first and the last bin of the pool that each row falls into.
+
+    `bins` has each row's bin before pooling.
 
     Example:
         >>> find_pool_ranges(np.array([5, 0, 5, 1, 2, 5]), 3)
@@ -83,9 +88,9 @@ def count_by_label(
 ) -> Array:
     """Returns histograms of the scores of each label, in the shape `[2, 2, bins]`.
 
-    The second dim is the label, 0 or 1. Along the first dim, each row is counted once
-    in the lowest bin of its pool and once in the highest, so the two histograms enclose
-    the true one.
+    Pooling hides a row's own bin, so there are two versions along the first dim. One
+    counts each row in the lowest bin of its pool, and the other in the highest. The
+    row's true bin lies between the two. The second dim is the label, 0 or 1.
     """
     counts = np.zeros((2, 2, NUM_SCORE_BINS))
     for label in range(2):
@@ -102,8 +107,8 @@ def bound_auroc(counts: Array) -> Array:
     `counts` are the histograms of `count_by_label`. The area is the share of the pairs
     of a positive and a negative row in which the positive row has the higher score.
 
-    Bins leave the order of some pairs of rows open. Those pairs count as ties, so the
-    area errs by at most half their share.
+    The order of two rows is unknown if they share a bin or their pools overlap. Those
+    pairs count as ties, so the area errs by at most half their share.
     """
     lowest, highest = counts / counts.sum(-1, keepdims=True)
     right, wrong = (lowest[k, 1:] @ np.cumsum(highest[1 - k])[:-1] for k in (1, 0))

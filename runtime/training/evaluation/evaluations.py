@@ -1,7 +1,8 @@
 """Selects a run's best checkpoint, and decides when the run stops early.
 
-These implement the training options `keep = best(...)` and `stop = patience(...)`. Both
-are pure functions of the evaluation history in the metrics log, so they need no
+The setting `keep = best(...)` keeps the checkpoint with the best held-out metric, and
+`stop = patience(...)` ends a run whose metric has stopped improving. Both decisions are
+pure functions of the evaluation history in the metrics log, so they need no
 checkpointed state, and a resumed run or `diamondc status` reaches the same decision.
 """
 
@@ -35,7 +36,8 @@ def find_best_step(
     """
     steps = evaluations if among is None else (x for x in among if x in evaluations)
     ranks = (
-        # `Best` defaults to the loss.
+        # The second entry breaks ties by the loss, which is the default metric of
+        # `Best`.
         (_score(evaluations[step], criterion), _score(evaluations[step], Best()), step)
         for step in steps
     )
@@ -53,7 +55,7 @@ def _score(metrics: LoggedMetrics, criterion: Best | Patience) -> float:
 
 
 class Plateau:
-    """Counts the evaluations since the best one, without going through all again.
+    """Counts the evaluations since the best one, as they are added one by one.
 
     Attributes:
         length: The number of evaluations that have the metric and follow the best.
@@ -71,7 +73,7 @@ class Plateau:
     def add(self, step: int, metrics: LoggedMetrics) -> None:
         """Counts an evaluation whose step lies after `last_step`."""
         self.last_step = step
-        # Matching the best is no improvement.
+        # A score that only equals the best is no improvement, so the count goes on.
         if (score := _score(metrics, self._criterion)) > self._best_score:
             self._best_score, self.length = score, 0
         elif step > 0 and self._criterion.metric in metrics:
@@ -83,8 +85,8 @@ def should_stop_early(
 ) -> bool:
     """Returns whether `criterion.evaluations` evaluations have passed since the best.
 
-    Evaluations with a non-finite metric count as not improving, and those from before
-    the metric was added do not count.
+    Evaluations with a non-finite metric count as not improving, and those that lack the
+    metric, because a resumed run added it to the scheme only later, do not count.
 
     Example:
         >>> losses = {5: {"loss": 0.2}, 10: {"loss": 0.3}, 15: {"loss": 0.2}}

@@ -36,10 +36,13 @@ class Sums(NamedTuple):
 
     totals: Metrics
     num_examples: int
-    bins: Sequence[Any] = ()  # These are the counts of `BinnedAuroc`, if it is used.
+    # These are the histograms of the site's scores, if the area under the ROC curve is
+    # wanted.
+    bins: Sequence[Any] = ()
 
 
-# A model whose step reads all rows has no batch size, and is evaluated in such chunks.
+# A model that learns by sums reads all rows in a step, and so has no batch size. It is
+# evaluated in chunks of this many rows.
 ROWS_WITHOUT_BATCH = 4096
 # A `MeasureFn` maps the parameters, the examples and one site's rows to its sums.
 MeasureFn = Callable[[Any, Batch, Integers], Sums]
@@ -77,7 +80,8 @@ def open_private_sites(
     """Returns a function that evaluates sites which cannot share their examples.
 
     The function takes the parameters and the local examples, and sends only sums to the
-    other processes. The result is None if the data needs no such care.
+    other processes. The result is None if the examples need not stay at their sites,
+    and `evaluate_by_site` then applies.
 
     Raises:
         InvalidSchemeError: If a metric needs the examples of all sites in one place.
@@ -89,7 +93,10 @@ def open_private_sites(
 
 
 def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
-    """Returns the histograms that sites need for `auroc`, or None if sums suffice.
+    """Returns how sites count their scores for `auroc`, or None if no metric needs it.
+
+    The area under the ROC curve is not a sum over examples, so sites send histograms
+    for it. The loss and the accuracy need only sums.
 
     Raises:
         InvalidSchemeError: If a metric needs the examples of all sites in one place.
@@ -110,7 +117,7 @@ def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
     if (
         isinstance(data, SiteDataset)
         and isinstance(train.loss, CrossEntropy | BinaryCrossEntropy)
-        and task.predictions is not None  # The loss is the scheme's.
+        and task.predictions is not None  # The loss is built in, and not the user's.
         and Auroc() in train.metrics
         and set(task.scored_names) <= {"auroc", "accuracy"}
         and getattr(logits := outputs[PREDICTED], "ndim", 0) in (1, 2)
@@ -124,7 +131,7 @@ def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
 
 
 def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn:
-    """Returns a function that sums `Task.measure` over some rows of the examples."""
+    """Returns a function that sums the per-example metrics over some rows."""
     measure = program.executables.measure_locally
     regime = find_regime(program.scheme.model)
     batch_size = (
@@ -160,7 +167,9 @@ def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
         if not count:
             return {}
         means = task.report({name: x / count for name, x in totals.items()})
-        # Scores that are not finite would all fall into one bin, and look like chance.
+        # Scores that are not finite would all fall into one bin, and give an area of
+        # 0.5 as if the model guessed. So no area is reported if any total is not
+        # finite.
         return means | report_auroc(bins if math.isfinite(sum(totals.values())) else ())
 
     overall = Counter[str]()

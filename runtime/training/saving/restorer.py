@@ -29,7 +29,8 @@ from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
-# These arguments of `data` leave the held-out examples as they are.
+# These settings of the scheme's `data` block affect only training. After a change of
+# them, evaluations can still be compared with earlier ones.
 _TRAINING_ARGUMENTS = ("batch", "augment")
 
 
@@ -40,12 +41,15 @@ class Restorer:
     Attributes:
         engine: Creates the initial state.
         schedule: The run's seed and length, and the changes that it accepts on resume.
-        store: The run's checkpoints, and its description.
+        store: The run's checkpoints, and the record of its settings and data that each
+            of them stores.
         progress: Receives notes for the user.
         batch_size: Examples per step.
-        skipped: Batches skipped after rollbacks. Saved with every checkpoint.
+        skipped: The batches that the run skips because it rolled back to a checkpoint
+            after a loss that was not finite. Saved with every checkpoint.
         resumed_step: Step from which this process resumed, or None.
-        restarts_comparison: Whether the run resumed with another loss or other data.
+        restarts_comparison: Whether the run resumed with another loss or other data, so
+            that only later evaluations compete for the best checkpoint.
     """
 
     engine: Engine
@@ -56,8 +60,8 @@ class Restorer:
     skipped: SkippedBatches = field(default_factory=SkippedBatches)
     resumed_step: int | None = None
     restarts_comparison: bool = False
-    # The steps so far had this many more examples than they would at the present batch
-    # size.
+    # This is the number of examples trained on, minus the step times the present batch
+    # size. It is 0 unless the size of a batch has changed on a resume.
     _extra_examples: int = 0
 
     def restore_or_init(self) -> tuple[Any, list[str]]:
@@ -110,9 +114,14 @@ class Restorer:
         return record
 
     def find_saved_best(self, controller: RunController) -> int | None:
-        """Returns the step that `export` will use, if this process has saved none."""
+        """Returns the best saved step, for a process that has saved no checkpoint.
+
+        That is the step which `diamondc export` will use. The result is None if the
+        scheme has no `keep` setting, which says by what metric a checkpoint is best.
+        """
         keep, saved = self.schedule.keep, self._saved_meta
-        # `predict` and `export` follow the `keep` of the latest checkpoint.
+        # `predict` and `export` read `keep` from the scheme in the latest checkpoint,
+        # so a changed `keep` has no effect until another checkpoint is saved.
         if "scheme" in saved:
             keep = read_saved_scheme(saved, self.store.run.path).train.keep
         if keep != self.schedule.keep:
@@ -181,9 +190,10 @@ class Restorer:
             )
 
     def _restore_onto_mesh(self, step: int, saved_meta: Meta) -> Any:
-        """Restores a state whose replica count or sharding may differ from ours."""
+        """Restores a state that may have been saved with another mesh or sharding."""
         store, meta = self.store.checkpoints, self.store.meta
-        # Even a resumed run is initialized, to get the shardings to restore to.
+        # Even a resumed run creates an initial state, because its arrays show how the
+        # restored ones must be sharded.
         abstract = abstract_state(self._init_state())
         if resized_axis := identity.find_resized_axis(saved_meta, meta):
             return store.restore_resized(step, abstract, resized_axis)
@@ -202,22 +212,26 @@ class Restorer:
         }
         del initial_state  # Two full states may not fit in device memory.
         state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
-        # The parts that were reset derive from the initial parameters, and would pull
-        # the model back towards them. So they are started again from the restored ones.
+        # Saved state that no longer fits, such as an anchor or a running average of the
+        # parameters, was replaced by that of a new run. It thus derives from the
+        # initial parameters, and would pull the model back towards them. So it is
+        # computed again from the restored parameters.
         return self.engine.reset_exchanges(state, paths) if paths else state
 
 
 def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
     """Refuses a change of `local` that would apply a message twice, or not at all.
 
-    With a `delay`, replicas apply an average some steps after they have sent it. The
-    checkpoint holds the messages that are still in flight, and the new settings must
-    expect the same ones.
+    Under the consistency rule `local`, replicas train by themselves between exchanges.
+    With its argument `delay`, they apply an exchange's result that many steps after
+    they have sent their messages. The checkpoint holds the messages that are still in
+    flight, and the new settings must expect the same ones.
     """
     rules = {block.axis: block.consistency for block in old.replicas}
     for block in new.replicas:
         pair = rules.get(block.axis), block.consistency
-        # Without a delay on one side, the rule's state does not fit and starts anew.
+        # If only one of the old and the new rule has a delay, the rule's saved state
+        # has another structure and is reset. There is then nothing to compare.
         delayed = [rule for rule in pair if isinstance(rule, Local) and rule.delay]
         if len({_list_in_flight(rule, step) for rule in delayed}) > 1:
             raise SetupError(
@@ -231,8 +245,9 @@ def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
 def _list_in_flight(rule: Local, step: int) -> tuple[tuple[int, int], ...]:
     """Lists the messages that are in flight after `step` steps.
 
-    Each is given by the step at which it left, and the fragment of the model that it
-    has.
+    A rule may split the model into `fragments` parts, which are exchanged in turn. Each
+    message is given by the step at which it was sent, and the index of the part that it
+    carries.
     """
     gap = rule.every // rule.fragments
     recent = range(max(step - rule.delay, 0) + 1, step + 1)
@@ -271,7 +286,9 @@ def count_examples(
     if saved.get("fields") == current.get("fields"):
         return num_examples if isinstance(num_examples, int) else step * batch_size
     old, new = _read_scheme(saved, run_dir), _read_scheme(current, run_dir)
-    if not isinstance(num_examples, int):  # Format 1 has only the batch size.
+    # Checkpoints of the first release store no count of examples, so it is computed
+    # from the batch size.
+    if not isinstance(num_examples, int):
         old_size = getattr(old.data, "batch", batch_size)
         num_examples = step * (batch_size if old.data == new.data else old_size)
     return num_examples * _count_tokens(old) // _count_tokens(new)
@@ -289,5 +306,5 @@ def _read_arguments(data: object) -> dict[str, object]:
 
 
 def _count_tokens(scheme: Scheme) -> int:
-    """Returns the length of an example if the model's context decides it, or else 1."""
+    """Returns the tokens in an example of text, or 1 for other kinds of data."""
     return getattr(scheme.model, "context", 1) if isinstance(scheme.data, Text) else 1

@@ -1,11 +1,14 @@
 """Recovers and saves the states of a run, for every engine.
 
-`CheckpointStore` handles the files. This module adds the rules: a checkpoint must be
-finite and of this run, and the checksums and preprocessing of its data go with it.
+`CheckpointStore` handles the files. This module adds the rules: a checkpoint must have
+only finite values and must belong to this run, and the checksums and the preprocessing
+of the run's data are saved with it.
 
-Training waits only for the copy to the host. A thread then writes that copy, and the
-next save waits for it, so at most one copy exists. Processes see a write end at
-different steps, so apart from a request to stop, nothing may depend on when it does.
+When a state is saved, training waits only until it is copied to the host's memory. A
+thread then writes that copy, and the next save waits for it, so at most one copy
+exists. Each process notices the end of a write at a different step. A process that
+acted on it would fall out of step with the others, so the only action allowed is to
+request that all of them stop, as after a failed write.
 """
 
 import contextlib
@@ -31,7 +34,8 @@ from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-# Importing a session would load the models, which the loop does not need.
+# Importing `Session` at run time would load the code of all models, which the training
+# loop does not need.
 if TYPE_CHECKING:
     from diamond.runtime.training.session import Session
 
@@ -46,18 +50,20 @@ class RunStore:
     Attributes:
         run: The locked run directory.
         fingerprint: The digests and block checksums of the dataset.
-        meta: Result of `describe_run`, stored in checkpoints and checked on resume.
+        meta: The description of the run's settings and data, which is stored in
+            checkpoints and checked on resume.
         inputs: The preprocessing of the data, which `predict` needs with a checkpoint.
-        peers: The process group. All ranks must save and restore together.
+        peers: The run's processes, all of which must save and restore together.
         warn: Receives warnings for the user.
-        frozen_tensors: Parameters that no step changes, and that are stored once.
-        may_diverge: Whether any value may be non-finite, as in a population, whose
-            best member is what has to be finite.
+        frozen_tensors: Parameters that no step changes, and that are stored once and
+            not in every checkpoint.
+        may_diverge: Whether a state with NaNs or infinities may be saved. A population
+            allows that, since some members may diverge while the best one is fine.
         model_files: The files of an imported model, which are saved with `inputs`.
         checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
-        saved_steps: Steps found by `recover`.
+        saved_steps: The steps that had a checkpoint when `recover` was called.
     """
 
     run: RunDirectory
@@ -71,7 +77,9 @@ class RunStore:
     model_files: Mapping[str, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        # The write exchanges messages while the training loop exchanges its own.
+        # The thread that writes a checkpoint talks to the other processes while the
+        # training loop does too. It gets its own channel, so that their messages do not
+        # mix.
         self._write_peers = self.peers.open_channel()
         self._write: Future[None] | None = None
         self._cancelled, self._has_saved_inputs = threading.Event(), False
@@ -90,7 +98,10 @@ class RunStore:
     def recover(
         self, init: Callable[[], Any] | None = None, **accepted: bool
     ) -> tuple[identity.Meta, list[str]]:
-        """Cleans up after a crash, and calls `compare` for the newest intact step."""
+        """Cleans up after any crash, and finds the newest intact checkpoint.
+
+        The result is that of `compare` for this checkpoint.
+        """
         self.latest_step = self.checkpoints.recover(init)
         self.saved_steps = set(self.peers.run_on_first(self.checkpoints.all_steps))
         comparison = self.compare(self.latest_step, **accepted)
@@ -103,7 +114,8 @@ class RunStore:
         """Returns the metadata of a step, if any, and the settings that have changed.
 
         Raises:
-            SetupError: For a change that is not `accepted`: see `check_identity`.
+            SetupError: If a setting has changed, and the flags in `accepted`, such as
+                `may_resize`, do not allow that change.
         """
         if step is None:
             return {}, []
@@ -113,7 +125,10 @@ class RunStore:
         return saved, identity.check_identity(saved, current, **accepted)
 
     def load_checksums(self) -> None:
-        """Has the data verify its reads against those behind earlier checkpoints."""
+        """Loads the checksums of the blocks of data that the run has read so far.
+
+        The dataset then raises an error if it reads such a block and finds it changed.
+        """
         with fail_together(self.peers):
             self._checksums.load()
 
@@ -122,18 +137,21 @@ class RunStore:
         self._finite_check = FiniteCheck(initial_state)
 
     def save(self, state: Any, **fields: Any) -> None:
-        """Starts to save a state beyond the latest, with `meta` and more `fields`.
+        """Starts to save a state whose step is later than the latest checkpoint's.
 
-        Call it inside `finish_writes`. The state may be donated afterwards.
+        `fields` are stored with `meta` as the checkpoint's metadata. Call this method
+        inside `finish_writes`. Once it returns, the state has been copied, so the next
+        step may reuse its buffers.
 
         Raises:
-            NonFiniteError: If the state has a NaN or infinity on any rank.
+            NonFiniteError: If the state has a NaN or infinity in any process.
             RunError: If writing fails, or has failed for the previous state.
         """
         self.wait()
         step = int(state.step)
         self.check_finite(state)
-        # Checksums go first, so that they cover the data behind every checkpoint.
+        # The data's checksums are written first, so that even after a crash they cover
+        # all data on which a checkpoint was trained.
         with fail_together(self.peers):
             self._checksums.write()
         meta = self.meta | fields
@@ -163,8 +181,8 @@ class RunStore:
     def finish_writes(self) -> Iterator[None]:
         """Waits for a write in progress at the end of the block, also after an error.
 
-        The exceptions are `KeyboardInterrupt`, which asks to leave at once, and a lost
-        process, without which the write cannot end.
+        It does not wait after a `KeyboardInterrupt`, which asks to leave at once, or
+        after the loss of a process, without which the write cannot finish.
         """
         try:
             yield
@@ -180,10 +198,15 @@ class RunStore:
             raise
         finally:
             # The directory is about to be unlocked, and may then belong to a new run.
+            # Any write that is still going on is therefore cancelled.
             self._cancelled.set()
 
     def write_inputs(self) -> None:
-        """Saves the preprocessing, once. It must be that of the latest checkpoint."""
+        """Saves the data's preprocessing for `predict`, at the first call only.
+
+        `predict` uses it with the latest checkpoint, so call this method only once that
+        checkpoint was trained with the same preprocessing.
+        """
         if not self._has_saved_inputs:
             self._has_saved_inputs = True
             self._write_peers.run_on_first(
@@ -191,13 +214,13 @@ class RunStore:
             )
 
     def check_finite(self, state: Any) -> None:
-        """Raises `NonFiniteError` if the state has a NaN or infinity on any rank."""
+        """Raises `NonFiniteError` if the state has a NaN or infinity anywhere."""
         if name := self.find_non_finite(state):
             step = int(state.step)
             raise NonFiniteError(f"`{name}` after step {step} is not finite", step)
 
     def find_non_finite(self, state: Any) -> str | None:
-        """Returns the name of an array that is non-finite on any rank, or None."""
+        """Returns the name of an array that is non-finite in any process, or None."""
         if self.may_diverge:
             return None
         names = self.peers.all_gather(self._finite_check.find_non_finite(state))
@@ -214,7 +237,8 @@ class RunStore:
 def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
     """Returns the description of a session's run that its checkpoints store.
 
-    `layout` names the engine whose arrangement of the state the checkpoints have.
+    The engines arrange the state differently, and `layout` names the one that writes
+    these checkpoints.
     """
     digests = session.data.fingerprint.digests
     return identity.describe_run(session.scheme, layout, digests, session.user_parts)
