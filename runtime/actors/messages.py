@@ -1,4 +1,4 @@
-"""What every message between a coordinator and its members is, and its wire format.
+"""Defines the messages between a coordinator and its members, and their wire format.
 
 Each kind of message is a frozen subclass of `Message`, declared in a `protocol.py`. Its
 fields travel as a JSON object, the *header*, which is followed by its arrays:
@@ -8,7 +8,8 @@ fields travel as a JSON object, the *header*, which is followed by its arrays:
     raw bytes  contents of each array, in C order
 
 A connection delivers a `RawMessage`, and its receiver calls `to_typed` once. That
-checks every field against its annotation, so no later code reads a header.
+checks every field against its annotation, so later code can rely on the typed
+attributes and never has to read the JSON.
 
 The format avoids pickle, so data read from a socket is never executed. Arrays may have
 any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4. The decoder trusts
@@ -49,7 +50,10 @@ DTYPES: dict[str, np.dtype[Any]] = {name: np.dtype(name) for name in _NUMPY_DTYP
 
 
 class MalformedError(ValueError):
-    """A peer sent bytes that are no message. The text follows the sender's name."""
+    """A peer sent bytes that are not a valid message.
+
+    The error's text has no subject, so that the caller can put the sender's name first.
+    """
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"sent a malformed message: {problem}")
@@ -58,7 +62,8 @@ class MalformedError(ValueError):
 class FieldError(ValueError):
     """The field `name` of a peer's message is missing, or has a value of another type.
 
-    The text follows the sender's name, and does not quote the value.
+    The error's text has no subject, so that the caller can put the sender's name first.
+    It does not quote the value, which comes from an untrusted peer.
     """
 
     def __init__(self, kind: str, name: str) -> None:
@@ -124,7 +129,7 @@ class Message:
 
 
 class RawMessage(Message):
-    """A message as a connection delivers it, whose header nobody has checked yet.
+    """A message as a connection delivers it, whose fields nobody has checked yet.
 
     Attributes:
         values: The header, which has a string under "kind". Tuples arrive as lists.
@@ -145,26 +150,28 @@ class RawMessage(Message):
 
 
 def index_kinds(*classes: type[Message]) -> dict[str, type[Message]]:
-    """Returns the table of `classes` that `to_typed` takes."""
+    """Returns `classes` by their kinds, which is the mapping that `to_typed` takes."""
     return {cls.kind: cls for cls in classes}
 
 
 def to_typed(message: Message, kinds: Mapping[str, type[Message]]) -> Message:
     """Returns a raw message as an instance of the class that `kinds` has for it.
 
-    A message that has its class already, as between threads, is returned as it is. So
-    is one of an unknown kind, which its receiver then refuses as out of turn. Keys that
-    the class does not declare are ignored.
+    A message that is not raw, such as one passed between threads, is returned as it is.
+    A message of an unknown kind also stays raw, and its receiver then refuses it as
+    unexpected. Keys that the class does not declare are ignored.
 
     Raises:
         FieldError: If a field without a default is missing, or a value does not have
-            the declared type. An `int` has to be a count; see `is_count`.
+            the declared type. A field declared as `int` must lie between 0 and 2**53.
     """
     if not isinstance(message, RawMessage) or message.kind not in kinds:
         return message
 
     def read(key: str, hint: Any) -> Any:
-        if is_dataclass(hint):  # Its defaults do not apply, since all of it is sent.
+        # A nested dataclass is always sent with all its fields, so a missing one is an
+        # error even if it has a default.
+        if is_dataclass(hint):
             return hint(*(read(x.name, x.type) for x in fields(hint)))  # type: ignore[operator]
         if key not in message.values or not _has_type(message.values[key], hint):
             raise FieldError(message.kind, key)
@@ -194,7 +201,10 @@ def _index_fields(kind: Any) -> dict[str, Field[Any]]:
 
 
 def _has_type(value: Any, hint: Any) -> bool:
-    """Returns whether a JSON value fits an annotation. No boolean is a number."""
+    """Returns whether a JSON value fits an annotation.
+
+    Unlike in Python, a boolean does not count as a number.
+    """
     origin, parts = get_origin(hint), get_args(hint)
     if origin is UnionType:
         return any(_has_type(value, part) for part in parts)
@@ -220,7 +230,8 @@ def encode_message(message: Message) -> list[memoryview]:
         RawMessage(values={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
-    # A dtype's name does not tell its byte order.
+    # Only the name of a dtype is sent, and it does not tell the byte order. Arrays are
+    # therefore converted to the machine's native order.
     arrays = [a if a.dtype.isnative else a.astype(a.dtype.name) for a in arrays]
     layouts = [[array.dtype.name, array.shape] for array in arrays]
     header = json.dumps([message.header, layouts]).encode()
@@ -267,7 +278,8 @@ def decode_message(
             raises to refuse them.
 
     Raises:
-        MalformedError: If the bytes are no message. It quotes none of them.
+        MalformedError: If the bytes are not a valid message. The error does not quote
+            them.
 
     Example:
         >>> import io
@@ -280,7 +292,8 @@ def decode_message(
     def read_array(dtype_name: str, shape: Sequence[int]) -> Array:
         array = np.empty(shape, DTYPES[dtype_name])
         read_into(_view_bytes(array))
-        # Compiled code may compute anything from a boolean that is neither 0 nor 1.
+        # A boolean is stored in a byte. Compiled code has undefined results for a byte
+        # other than 0 or 1, so such an array is refused.
         if dtype_name == "bool" and array.view(np.uint8).max(initial=0) > 1:
             raise MalformedError("a boolean is neither 0 nor 1")
         return array
@@ -306,7 +319,11 @@ def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:
 
 
 def _check_values(header: dict[str, Any]) -> None:
-    """Refuses what would overflow the stack or a float in code that uses the header."""
+    """Refuses a header that is nested too deeply or has a huge integer.
+
+    Later code would overflow the stack on the former, and could overflow a float on the
+    latter.
+    """
     level: list[Any] = [header]
     for _ in range(MAX_HEADER_DEPTH):
         children: list[Any] = []
@@ -326,7 +343,8 @@ def _parse_layout(layout: Any) -> tuple[str, tuple[int, ...]]:
             if (
                 len(shape) > MAX_DIMS
                 or not all(type(size) is int and size >= 0 for size in shape)
-                # NumPy refuses huge dims even beside a zero.
+                # A dim of 0 counts as 1, because NumPy refuses huge dims even in an
+                # empty array.
                 or math.prod(max(size, 1) for size in shape) > MAX_ARRAY_ELEMENTS
             ):
                 raise MalformedError("an array has an impossible shape")

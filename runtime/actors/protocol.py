@@ -1,7 +1,10 @@
 """The messages that any member sends, whether it trains in rounds or with a server.
 
-`rounds/protocol.py` and `server/protocol.py` add the messages of their way to train.
-The kinds are stored in event logs, so a change would break the replay of existing runs.
+A member is a process that trains one replica, and it sends these messages to the
+coordinator. `rounds/protocol.py` adds the messages of training in rounds, and
+`server/protocol.py` those of training with a parameter server. Each `kind` is stored in
+the event logs from which runs are replayed, so renaming one would break the replay of
+existing runs.
 """
 
 from dataclasses import field
@@ -28,7 +31,10 @@ class Saved(Message, kind="saved"):
 
 
 class Measured(Message, kind="measured"):
-    """The member reports the held-out metrics of `step`, also by site if it has any."""
+    """The member reports the held-out metrics of `step`.
+
+    If the data is divided among sites, `sites` has the metrics of each site.
+    """
 
     step: int
     metrics: dict[str, Any]
@@ -39,8 +45,9 @@ class NonFinite(Message, kind="non_finite"):
     """The member has met a NaN or an infinity, and asks for a rollback.
 
     Attributes:
-        step: The step that has the value.
-        reason: The text of the error. A site of a served run keeps it to itself.
+        step: The step in which the NaN or infinity appeared.
+        reason: The text of the error. A site that runs `diamondc join` sends None,
+            because the text could reveal something about its data.
         is_state: Whether the value is in the training state, as opposed to a loss.
     """
 
@@ -50,7 +57,7 @@ class NonFinite(Message, kind="non_finite"):
 
 
 class End(Message, kind="end"):
-    """The member has done the last work of the run."""
+    """The member has finished the run, with any final checkpoint and evaluation."""
 
 
 class Failed(Message, kind="fail"):

@@ -1,8 +1,8 @@
 """Writes the text that tells a site's user what will leave the site, before it does.
 
-The text has the scheme, any promise of privacy, and a list of all that the site will
-send, with sizes where they are known. The user agrees to this very text, and the site's
-audit log keeps it. The list is also stored with the checkpoints.
+The text has the scheme, any guarantee of differential privacy, and a list of all that
+the site will send, with sizes where they are known. The user agrees to this very text,
+and the site's audit log keeps it. The list is also stored with the checkpoints.
 """
 
 from collections.abc import Collection, Sequence
@@ -75,8 +75,9 @@ def list_disclosures(
     """
     total = format_bytes(study.estimate_sent_bytes())
     inputs = name_inputs(study) if statistics else "its preprocessing or tokenizer"
-    # A small size is not shown. It changes whenever a column's mean gains a digit, and
-    # every change of this text asks for consent again.
+    # The size of the preprocessing's JSON is shown only if it is large. A small size
+    # would be shown to the byte or nearly so. It would then change whenever a column's
+    # mean gains a digit, and every change of this text asks for consent again.
     if statistics and (size := len(encode_inputs(study))) >= MIN_LISTED_BYTES:
         inputs += f": {format_bytes(size)}"
     kinds, changes = _WITHOUT_PREVIEW[0], _CHANGES
@@ -84,7 +85,9 @@ def list_disclosures(
     if study.session.scheme.train.privacy:
         kinds = "the counts and names of the columns or classes that the scheme uses"
         changes = "those counts and names again, and whether its files have changed"
-        if not statistics:  # The coordinator does not know the policies.
+        # This is the coordinator's list. It does not know the sites' policies, so it
+        # adds that a site's own privacy limit may keep the metrics from leaving.
+        if not statistics:
             rounds.append("but no metrics from a site whose policy has an `epsilon`")
     sections = {
         "once, and passed on to the other sites": statistics or [kinds],

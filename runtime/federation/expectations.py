@@ -2,8 +2,9 @@
 
 A site only ever answers, so each message to it determines the ones that may come back.
 The coordinator compares the header of an arriving message with that prediction before
-it takes any memory for the arrays, and drops a site that sends anything else.
-`protocol.py` then checks the types of the fields that are accepted here with any value.
+it takes any memory for the arrays, and drops a site that sends anything else. Where the
+prediction accepts any value for a field, the field's type is checked later, when the
+message is decoded into its class from `protocol.py`.
 """
 
 import math
@@ -34,7 +35,8 @@ from diamond.runtime.training.metrics import CONVERGED
 
 NOT_FINITE = "sent values that are not finite"
 MAX_SAVED_STEPS = 64
-MAX_NUMBER = 1e100  # Sums and squares of losses and metrics stay finite.
+# A larger loss or metric is refused, so that their sums and squares stay finite.
+MAX_NUMBER = 1e100
 
 
 class Expected(NamedTuple):
@@ -69,7 +71,7 @@ def _is_saved(value: Any) -> bool:
 
 
 def _is_sketch(value: Any) -> bool:
-    """Returns whether a value has the form of a `Study.start_sketch`."""
+    """Returns whether a value is two finite floats, as `Study.start_sketch` is."""
     is_pair = type(value) is list and [*map(type, value)] == [float, float]
     return is_pair and all(map(math.isfinite, value))
 
@@ -82,7 +84,7 @@ _EXPECT_FAIL = Expected(Fail.kind, {"cause": list(FAILURES).__contains__})
 
 
 class Expectations:
-    """The messages that a site owes on one connection, in their order.
+    """The messages that a site has yet to send (*owes*) on one connection, in order.
 
     An instance is true while the site owes a message. The connection's thread calls
     `check` while the main thread adds expectations, so a lock guards them.
@@ -114,7 +116,8 @@ class Expectations:
     def check(self, header: Mapping[str, Any], layouts: Layouts) -> None:
         """Ticks off the expected message that a header belongs to.
 
-        If there is none, this raises `ValueError` with a phrase to follow "site 2".
+        If there is none, this raises `ValueError` with a text that lacks a subject, so
+        that the caller can put "site 2" before it.
         """
         kind = header["kind"]
         with self._lock:
@@ -178,14 +181,19 @@ class RoundExpectations:
     def expect_done(self, instruction: Instruction) -> Expected:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
-        # A site that has just caught up may take no part in its first round.
+        # A site that has just caught up may not have trained in its first round, in
+        # which case its loss is None.
         fields = {"loss": accept_any if instruction.catches_up else _is_float}
         if self._study.session.regime.may_converge:
             fields[CONVERGED] = lambda value: type(value) is bool
         return Expected(SiteDone.kind, fields, layouts)
 
     def list_batches(self, step: int | None, group: tuple[int, ...]) -> list[Pieces]:
-        """Returns the batches of collectives of the zero-based `step`, if any."""
+        """Returns the batches of collectives of the zero-based `step`, if any.
+
+        A batch is a set of collectives that make one trip through the coordinator
+        together.
+        """
         if step is None or not self._study.has_exchange(step):
             return []
         island = self._study.island

@@ -46,7 +46,11 @@ class LinkEstimate(NamedTuple):
 
 
 def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
-    """Returns the traffic, or None unless the outermost axis exchanges in rounds."""
+    """Returns a site's traffic, or None if the scheme has no rounds among sites.
+
+    The outermost axis must have several replicas that exchange without a parameter
+    server.
+    """
     axis = plan.axes[0] if plan.axes else None
     if axis is None or axis.strategy is not None or axis.size == 1 or not plan.steps:
         return None
@@ -54,7 +58,9 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         return None
 
     exchanges, per_step = {}, []
-    num_rounds = 0  # The exchanges of one axis are due in different steps.
+    # The exchanges of one axis are due in different steps, so their counts add up to
+    # the number of rounds.
+    num_rounds = 0
     all_bound = bind_exchanges(plan)
     dims = find_replica_dims(plan, all_bound).mixers
     for bound in all_bound:
@@ -62,7 +68,9 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         num_due = exchange.num_due(plan.steps)
         if exchange.agreement.axis != axis.name or not num_due:
             continue
-        # Devices with equal values, as along a synchronous axis, send them once.
+        # A site may have several devices. It sends one copy for each of its replicas
+        # that can differ, and only one for those that are equal, as along a synchronous
+        # axis.
         inner = [name for name in dims[bound.mixer_key] if name != axis.name]
         copies = math.prod(plan.axis(name).size for name in inner)
         rates = {m.turn: rate for m, rate in exchange.message_rates(plan.steps)}
@@ -73,8 +81,9 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         per_step += costs
         exchanges[exchange.name] = _add((r * plan.steps / num_due, c) for r, c in costs)
         num_rounds += num_due
-    # Batch statistics and loss weights each travel to the coordinator and back in every
-    # step.
+    # Some models sum values over all sites within a step, such as the statistics of
+    # batch normalization or the total weight by which the loss is divided. Each such
+    # sum travels to the coordinator and back in every step.
     sums = [m for t in plan.traffic if axis.name in t.axes for m in t.messages]
     per_step += [(1.0, _count_trips([message], axis, 1)) for message in sums]
     rounds_per_step = 1.0 if sums else num_rounds / plan.steps
@@ -144,7 +153,7 @@ def _count_piece(layouts: Layouts) -> int:
 
 
 def _add_network(up: Sequence[int], down: Sequence[int]) -> LinkBytes:
-    """Returns what messages of these sizes cost in each direction."""
+    """Returns the network's bytes for messages of these sizes, sent and received."""
 
     def count(sizes: Sequence[int], opposite: Sequence[int]) -> int:
         frames = sum(map(traffic.estimate_frame_bytes, sizes))

@@ -1,8 +1,9 @@
 """Stores the checkpoints of a site, and the final model at the coordinator.
 
-Each checkpoint records its *history*, which names the start of training that it stems
-from (see `record.py`). It also records whether its model is *common*, that is, the same
-at all sites. Only a common model can be the result of the run.
+Each checkpoint records its *history*, a random name that is drawn whenever training
+starts or resumes. It tells apart two checkpoints of one step, from before and after a
+rollback. A checkpoint also records whether its model is *common*, that is, the same at
+all sites. Only a common model can be the result of the run.
 """
 
 import shutil
@@ -55,7 +56,7 @@ class ModelStore:
         self._forget_checksums()
 
     def _forget_checksums(self) -> None:
-        """Deletes the data's checksums, so that the site may read other data."""
+        """Deletes the checksums by which a resumed run would refuse changed data."""
         shutil.rmtree(self._store.run.blocks, ignore_errors=True)
 
     def recover(self, may_have_other_data: bool = False) -> None:
@@ -104,7 +105,11 @@ class ModelStore:
         self._store.wait()
 
     def update_scheme(self, state: State) -> None:
-        """Saves a restored state again if the scheme has changed, e.g. its `keep`."""
+        """Saves a restored state again if the scheme has changed since it was saved.
+
+        Commands such as `predict` read the scheme from the checkpoint, for example its
+        rule `keep` for choosing the best step.
+        """
         if not self._has_current_scheme(step := int(state.step)):
             meta = self.checkpoints.metadata(step)
             self._write(state, meta.get(HISTORY), bool(meta.get(IS_COMMON)))
@@ -129,9 +134,11 @@ class ModelStore:
     def write_model(self, step: int, model: Sequence[Array], last_step: int) -> None:
         """Saves the final model as the checkpoint of `step`.
 
-        This checkpoint has no history, so no training resumes from it. `predict` reads
-        the scheme of the latest checkpoint to choose among them all. Later checkpoints
-        are therefore kept only if the one of `last_step` has the current scheme.
+        This checkpoint has no history, so no training resumes from it. `step` may be a
+        best step that lies before `last_step`, the end of the run. `predict` chooses
+        among the checkpoints by the scheme stored in the latest one, so that scheme
+        must not be outdated. The checkpoints after `step` are therefore deleted, unless
+        that of `last_step` has the current scheme.
         """
         state = self._study.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)

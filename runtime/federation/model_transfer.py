@@ -1,8 +1,9 @@
 """Brings the files of an imported model from the coordinator to a site.
 
-The coordinator offers a *listing*, which has the size and the digest of each file. A
-site that lacks the model requests the files part by part, into a hidden folder. That
-folder gets its final name only once all digests match the listing.
+An imported model is a pretrained model that the scheme loads from a folder. The
+coordinator offers a *listing* of that folder, which has the size and the digest of each
+file. A site that lacks the model requests the files part by part, into a hidden folder.
+That folder gets its final name only once all digests match the listing.
 """
 
 import os
@@ -45,7 +46,7 @@ def expect_fetch(listing: Listing, token: str = "") -> Expected:
 
 
 def read_piece(path: Path, start: int) -> FilePart:
-    """Reads a part of a file, or raises `ValueError` with a phrase about the site."""
+    """Reads a part of a file, or raises `ValueError` with a reason to drop the site."""
     try:
         with path.open("rb") as file:
             piece = np.frombuffer(os.pread(file.fileno(), PIECE_BYTES, start), np.uint8)
@@ -68,14 +69,14 @@ def parse_listing(value: Any) -> Listing:
 
 
 def has_model(root: Path, folder: str, listing: Listing) -> bool:
-    """Returns whether a site's `folder` has the listed files, or else does not exist.
+    """Returns True if `folder` has the listed files, and False if it does not exist.
 
     This raises `SetupError` if the folder has other files, or may not be created.
     """
     path = root / folder
     if not os.path.lexists(path):
-        # A hidden directory is refused, because another program might take a
-        # `config.json` in it for its own settings.
+        # The coordinator's scheme chooses the folder. A hidden directory is refused,
+        # because another program might take a `config.json` in it for its own settings.
         is_plain = not any(map(is_hidden, Path(folder).parts))
         if is_plain and path.resolve().is_relative_to(root.resolve()):
             return False
@@ -101,7 +102,8 @@ def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) 
         if list_model_files(partial) != listing:
             shutil.rmtree(partial)
             raise SetupError("the model arrived with another digest: join again")
-        # In a trial on one machine, several sites may share this directory.
+        # When several sites are tried out on one machine, they may share this
+        # directory, and another site may have finished the same download first.
         with files.lock_directory(to.parent):
             if has_model(to.parent, to.name, listing):
                 shutil.rmtree(partial)

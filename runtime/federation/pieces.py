@@ -1,11 +1,13 @@
 """Cuts a batch of collectives into pieces, which a coordinator can answer one by one.
 
-A site then downloads the first results while it still uploads, and a trip through the
-coordinator takes as long as its larger direction, not as both together. No site sends
-or receives a row that is meant for itself.
+A *batch* is a set of collectives whose operands the sites send to the coordinator
+together. With pieces, a site downloads the first results while it still uploads. The
+trip then takes as long as the longer of upload and download, and not as long as both.
 
 Every collective treats each element of its operands alike. An operand is thus seen as a
 matrix, with a row per destination or a single row, and a piece is a range of columns.
+In an all-to-all or an all-gather, a site keeps the row that it would send to itself,
+which saves bytes.
 """
 
 import math
@@ -18,13 +20,16 @@ from diamond.compiler.islands.collectives import Contribution, evaluate_collecti
 from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 
 # A batch is cut into about `NUM_PIECES` pieces. Fewer would lengthen the upload of the
-# first, during which nothing is downloaded. More would waste bytes, since each has
-# about 150 bytes of headers.
+# first piece, during which nothing is downloaded. More would waste bytes, since each
+# has about 150 bytes of headers.
 MIN_PIECE_BYTES, NUM_PIECES = 4096, 16
-# A piece also costs the coordinator a millisecond. Pieces below this size are worth
-# that only on the slow links for which exchanges are compressed.
+# Each piece also takes the coordinator about a millisecond. Pieces below `SMALL_BYTES`
+# save more time than that only on a slow link. They are therefore used only for
+# compressed exchanges, since compression suggests a slow link.
 SMALL_BYTES = 2**15
-# The coordinator holds a piece of every site at once, so more sites get smaller ones.
+# The coordinator holds one piece of every site at once. To bound that memory, a large
+# batch is cut into `PIECES_PER_SITE` pieces for each site of the group, though this
+# rule makes no piece smaller than `LARGE_BYTES`.
 LARGE_BYTES, PIECES_PER_SITE = 2**17, 8
 
 SHARED_KINDS = ("all-reduce", "all-gather")  # Every site gets the same result.
@@ -45,7 +50,9 @@ class Pieces:
     A site's *position* is its index within the group.
 
     Args:
-        ops: The `(kind, is_max, pairs)` of each collective, as in a Contribute message.
+        ops: The `(kind, is_max, pairs)` of each collective. `is_max` makes an
+            all-reduce take the maximum, and `pairs` has the sources and targets of a
+            collective-permute.
         layouts: The type and shape of each operand.
         group_size: Number of sites that take part.
 
@@ -102,13 +109,16 @@ class Pieces:
     def evaluate(
         self, index: int, uploads: Sequence[Sequence[Array]]
     ) -> list[list[Array]]:
-        """Maps piece `index` of every site to its reply, both by position."""
+        """Computes the collectives on piece `index`, and returns each site's reply.
+
+        Both `uploads` and the replies are ordered by the sites' positions.
+        """
         replies: list[list[Array]] = [[] for _ in uploads]
         for i, (op, _) in enumerate(self._spans[index]):
             kind, is_max, pairs = self._ops[op]
             operands = [upload[i] for upload in uploads]
-            # A site has left out the row that is meant for itself. Zeros take its
-            # place, and are removed from that site's result below.
+            # In an all-to-all, a site has left out the row that is meant for itself.
+            # Zeros take its place, and are removed from that site's result below.
             if kind == "all-to-all":
                 operands = [np.insert(x, p, 0, axis=0) for p, x in enumerate(operands)]
             elif kind != "reduce-scatter":
@@ -167,7 +177,7 @@ class Pieces:
         return results
 
     def _choose_capacity(self, column_bytes: Sequence[int]) -> int:
-        """Returns the bytes of a piece, given those of a column of each operand."""
+        """Returns a piece's size in bytes, given the size of one column per operand."""
         total = sum(
             w * size for w, size in zip(self._widths, column_bytes, strict=True)
         )

@@ -5,8 +5,8 @@
     Fetch           FilePart, with a part of an imported model that the site lacks
     Scan            Gathered, with every site's statistics or classes
     RosterKeys      Gathered, with every site's keys (only under masks)
-    Seals           Gathered, with the sites' common key, sealed for each (the same)
-    Moments         Gathered, with the total of the tables' masked moments (the same)
+    Seals           Gathered, with the sites' common key, encrypted (only under masks)
+    Moments         Gathered, with the totals that scale the columns (only under masks)
     Summary         Gathered, with every site's counts and shapes
     Keys            nothing; under masks, it precedes each SiteReady
     SiteReady       Train, or first a Lap with the Means of the rounds that it missed
@@ -16,6 +16,10 @@
     SendModel       Model or Decline, to a site that lacks the result's checkpoint
     HasModel        Bye, or SendModel if the coordinator lacks the model
     Model, Decline  Bye
+
+"Under masks" means in a run with masked sums. A *history* is a random name that is
+drawn whenever training starts or resumes, and tells apart two states of the same step.
+The *means* are the results of an exchange that all sites get alike.
 
 The rounds follow `actors/rounds/protocol.py`, which declares their other messages. A
 site that connects again goes straight from Hello to SiteReady. Finish may come at any
@@ -70,8 +74,11 @@ class Offer(Message, kind="scheme"):
     Attributes:
         text: The scheme's source.
         run: The coordinator's random name for this run.
-        format: The run format by whose rules the sites read their data.
-        restarts: How often the run has gone back to describing the data.
+        format: The version of the run directory's format with which the run began. The
+            sites read their data by that version's rules, so that an upgrade changes no
+            run.
+        restarts: How often the run has started anew from step 0, with new descriptions
+            of the sites' data. When this changes, a site discards its checkpoints.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
         model: The size and digest of each file of an imported model, if there is one.
         plugins: The digest of each plugin by its file name. No code is ever sent.
@@ -87,7 +94,11 @@ class Offer(Message, kind="scheme"):
 
 
 class Fetch(Message, kind="fetch"):
-    """A site asks for a model's file from byte `start` on, with the latest token."""
+    """A site asks for a part of an imported model's file, from byte `start` on.
+
+    `token` repeats that of the previous FilePart, which proves that the site has read
+    it.
+    """
 
     name: str
     start: int
@@ -102,10 +113,11 @@ class FilePart(Message, kind="file"):
 
 
 class Question(Message):
-    """The base of the messages in which a site gives a value to learn those of all.
+    """The base of the messages that send a site's value and ask for all sites' values.
 
     Attributes:
-        value: The site's own value. Each kind has a check of its own for it.
+        value: The site's own value. Its form depends on the subclass, and the
+            coordinator checks it after decoding.
         mark: In a summary, a text that changes whenever the site's files do.
     """
 
@@ -122,11 +134,14 @@ class Summary(Question, kind=SUMMARY):
 
 
 class RosterKeys(Question, kind=ROSTER):
-    """A site gives its public keys for the masks of the tables' moments."""
+    """A site gives the public keys from which the masks of `Moments` are derived."""
 
 
 class Seals(Question, kind=SEALS):
-    """Site 0 gives the common key, encrypted for each site. The others give zeros."""
+    """Site 0 gives the common key, encrypted for each site. The others give zeros.
+
+    All sites use that key to verify that the coordinator has not changed a total.
+    """
 
 
 class Moments(Question, kind=MOMENTS):
@@ -158,8 +173,10 @@ class SiteReady(Ready):
 
     Attributes:
         saved: The `[step, history]` of each of its checkpoints; see `record.py`.
-        digest: The site's `Study.digest`, which has to equal the coordinator's.
-        start: The site's `Study.start_sketch`, which identifies its initial weights.
+        digest: A digest of the run as the site has planned it, which has to equal the
+            coordinator's.
+        start: Two numbers computed from the site's initial weights, by which the
+            coordinator checks that all sites start from the same weights.
         held: The `[step, history]` of a state that it still has in memory, if any.
     """
 
@@ -176,7 +193,8 @@ class Lap(Message, kind="lap"):
         from_: The `[step, history]` of the site's state to which they apply.
         to: The step that the site has reached once it has applied them.
         history: The history to which its state then belongs.
-        reports: Whether the site then sends SiteReady again.
+        reports: Whether the site then sends SiteReady again, so that it can be given
+            the means of the rounds that have passed meanwhile.
     """
 
     from_: Any
@@ -200,7 +218,10 @@ class Piece(Message, kind="piece"):
 
 
 class SiteDone(Message, kind="done"):
-    """A site has finished its round. Unlike `Done`, this has no loss of a single step.
+    """A site has finished its round.
+
+    This replaces the `Done` of local members, which has the loss of every step. A site
+    sends only the mean, which reveals less about single examples.
 
     Attributes:
         converged: Whether a model that learns by sums is done. Other models have None.
@@ -233,7 +254,7 @@ class MetricSums(Message, kind="sums"):
 
 
 class MaskedSums(Message, kind="sums"):
-    """A site reports the same under masks, with the sums as the first array."""
+    """A site reports its `MetricSums` under masks, with the sums as the first array."""
 
     step: int
     count: int
@@ -248,7 +269,8 @@ class Finish(Message, kind="finish"):
     """The coordinator tells the run's result, without the metrics of single sites.
 
     Attributes:
-        steps: As in `TrainingResult`, and so are the next four fields.
+        steps: The number of steps taken. This field, `loss`, `metrics`,
+            `steps_per_second` and `best_step` are those of the run's `TrainingResult`.
         evaluations: The `[step, metrics]` by which the best step was chosen.
         history: The history of the checkpoint that has the resulting model.
     """
@@ -325,8 +347,8 @@ class QuotaError(RunError):
 
 
 # The text of a site's error may quote a row of its data, so the coordinator learns only
-# a key of this table. Each key has the errors that it stands for, and a phrase to
-# follow "site 2".
+# a key of this table. Each key maps to the error classes that it stands for, and to the
+# phrase that the coordinator's user sees after the words "site 2".
 FAILURES: dict[str, tuple[Any, str]] = {
     "data": (DataError, "could not read its data, or may not use it"),
     "scheme": (
@@ -359,7 +381,8 @@ def read_version() -> str:
 
 def digest_plugins(plugin_files: Sequence[str]) -> dict[str, str]:
     """Returns the SHA-256 of each plugin by file name."""
-    # A checkout on Windows changes the line ends, but not the code.
+    # A checkout on Windows changes the line ends, but not the code, so line ends are
+    # normalized first.
     return {
         path.name: hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
         for path in map(Path, plugin_files)

@@ -1,8 +1,10 @@
-"""What a coordinator and a site remember across restarts, in their run directories.
+"""Stores what a coordinator and a site must remember across restarts.
 
-The checkpoints are at the sites. After a rollback, a site that was away may hold a
-step that the others have since trained again. Each start of training therefore has a
-random *history*, and a checkpoint counts only with the history that is recorded here.
+The checkpoints are at the sites. After a rollback, a site that was away may hold a step
+that the others have since trained again. Whenever training starts or resumes, the
+coordinator therefore draws a random name, the *history*, which the sites store in their
+checkpoints. A checkpoint is used only if the coordinator has recorded the same history
+for its step.
 """
 
 import json
@@ -31,21 +33,26 @@ class Record:
     Attributes:
         run: Random name, by which a site tells this run's checkpoints from others.
         scheme: Text of the scheme that was last served.
-        gathered: The answers to the sites' scans and summaries by their kind, each with
-            one value per site.
-        meta: The description that `describe_session` gives of the planned run.
+        gathered: The sites' descriptions of their data, with one value per site under
+            each key. "scan" has statistics of columns or names of classes, and
+            "summary" has counts and shapes of examples.
+        meta: A description of the planned run, against which a resumed run is checked.
         saved: `[step, history]` of the checkpoints at the sites, oldest first.
         result: The run's result as JSON, once `scheme` is trained to its end.
         has_model: Whether the coordinator has the model of `result`.
         served: The sites that have the model of `result`.
-        format: The run format by whose rules the sites have described their data.
-        left_out: The batches that `non_finite` has skipped.
+        format: The version of the run directory's format with which the run began. The
+            sites keep reading their data by that version's rules.
+        left_out: The batches that were skipped because they gave a NaN or an infinity,
+            as the setting `non_finite` may allow.
         scans: Each site's latest scan by its index, empty if the run began without it.
-        marks: Each site's latest result of `summaries.mark_data` by its index, which
-            changes when the site's files do.
+        marks: A salted digest of each site's files by the site's index, which shows
+            when the files have changed.
         changes: For each site that was added or has changed its data: the `site`,
-            `what` happened, and the `step` after which it counts, or None until then.
-        num_restarts: How often the run has gone back to describing the data.
+            `what` happened, and the `step` from which the site has trained on its new
+            data, or None if it has not trained since.
+        num_restarts: How often the run has started anew from step 0, with new
+            descriptions of the sites' data.
         doubts: The warnings of the latest comparison of all tables.
     """
 
@@ -66,7 +73,7 @@ class Record:
     doubts: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        # A record of version 1 has the scans only among the gathered answers.
+        # A file of version 1 has no `scans`, so they are taken from `gathered`.
         if not self.scans:
             scans = enumerate(self.gathered.get("scan", ()))
             self.scans = {str(site): scan for site, scan in scans}
@@ -83,7 +90,7 @@ class Record:
             self.changes.append({"site": site, "what": what, "step": None})
 
     def date_changes(self, sites: Sequence[int], step: int) -> list[dict[str, Any]]:
-        """Records that the changes of `sites` count from `step` on.
+        """Records that `sites` train on their new data from `step` on.
 
         This returns the changes that had no step yet, or a later one.
         """
@@ -95,13 +102,16 @@ class Record:
         return changes
 
     def add_saved(self, step: int, history: str, best_step: int | None) -> None:
-        """Records a checkpoint, and forgets those that the sites delete for it."""
+        """Records a checkpoint, and forgets those that the sites then delete.
+
+        The sites keep only their newest checkpoints, and that of `best_step`.
+        """
         saved = [*(entry for entry in self.saved if entry[0] < step), [step, history]]
         best = [entry for entry in saved[:-MAX_TO_KEEP] if entry[0] == best_step]
         self.saved = best + saved[-MAX_TO_KEEP:]
 
     def find_history(self, step: int) -> str | None:
-        """Returns the history of the checkpoint that counts for `step`, if any."""
+        """Returns the history of the recorded checkpoint of `step`, if there is one."""
         return next((history for s, history in self.saved if s == step), None)
 
     def write(self, run_dir: Path) -> None:
@@ -128,7 +138,9 @@ class SiteFile:
         bytes: The bytes that have left the site in this run, over all its starts.
         accepted: Digest of the scheme that the site has agreed to.
         result: The run's result as JSON, once the site has the model.
-        salt: The secret that keeps `summaries.mark_data` from revealing a digest.
+        salt: A secret that is mixed into the digest of the site's files before that is
+            sent, so that nobody can use the digest to confirm a guess of their
+            contents.
         num_restarts: The value of `Record.num_restarts` under which the site's
             checkpoints were trained.
     """
@@ -152,7 +164,8 @@ def read_site_file(run_dir: Path) -> SiteFile:
     """Returns the content of the file, or that of a new one if there is none.
 
     Raises:
-        SetupError: If the file is damaged, since the count of bytes must not restart.
+        SetupError: If the file is damaged. It is not replaced silently, because a count
+            of bytes that began again at 0 would let the site exceed its policy's limit.
     """
     remedy = "restore it, or delete it to count this run's bytes from 0"
     return _read(run_dir, SITE_FILE, SiteFile, MAX_SITE_BYTES, remedy)

@@ -4,10 +4,12 @@
     Piece           Piece, as soon as the whole group has sent this one
     its last Piece  Results with the last piece, or else Regroup or Rollback
 
-`pieces.py` decides where a batch is cut. The member above `PiecewiseLink` and the
-`RoundCoordinator` above `Relay` see one whole contribution and one reply. A site uses
-the pieces only once Results confirms them, so the coordinator can still decide until
-then that the group has to contribute again.
+A *batch* is a set of collectives that make the trip together, and a site's
+*contribution* is its operands for them. `pieces.py` decides where a batch is cut. The
+site's training loop and the `RoundCoordinator` never see the pieces, but one whole
+contribution and one reply. A site uses the pieces only once Results confirms them.
+Until then, the coordinator can still answer with Regroup, which makes the group
+contribute again, for example after a site was lost.
 """
 
 from collections.abc import Sequence
@@ -30,8 +32,9 @@ WAITING_BYTES = 16 * 2**20
 class PiecewiseLink:
     """A site's `Link`, which cuts contributions into pieces and joins their results.
 
-    It belongs below the `GuardedLink`, which checks the group and the rank of an
-    instruction before the member can contribute under it.
+    This link uses an instruction's group and rank without checking them. It must
+    therefore lie between the connection and the `GuardedLink`, which refuses a wrong
+    instruction before the site can contribute.
     """
 
     def __init__(self, link: Link) -> None:
@@ -99,7 +102,8 @@ class _Upload:
     latest_reply: Sequence[Array] = ()
     # These are the site's own pieces, one for each entry of `replies`.
     answered: list[Sequence[Array]] = field(default_factory=list)
-    # This is a list only after `Relay.watch`.
+    # These are the replies so far. They are kept only after `Relay.watch`, and this is
+    # None otherwise.
     replies: list[Sequence[Array]] | None = None
 
 
@@ -119,19 +123,20 @@ class Relay:
     def expect(
         self, member: int, pieces: Pieces, instruction: Instruction, *, is_last: bool
     ) -> None:
-        """Awaits a member's pieces for the group and attempt of `instruction`."""
+        """Prepares for the pieces that a member will send under `instruction`."""
         backlog = Backlog(WAITING_BYTES // len(instruction.group), self._folder)
         self._uploads[member] = _Upload(pieces, instruction, is_last, backlog)
 
     def watch(self, member: int) -> None:
         """Keeps the replies to a member's current batch, for `read_means`.
 
-        The member must be the first of its group.
+        The member must be the first of its group, because `Pieces.join_shared` puts the
+        member's own rows before those of the others.
         """
         self._uploads[member].replies = []
 
     def read_means(self, member: int) -> list[Array]:
-        """Returns the shared results of a complete batch, if it was watched."""
+        """Returns the results that all sites got alike, or [] without a `watch`."""
         upload = self._uploads[member]
         if upload.replies is None:
             return []
@@ -153,7 +158,8 @@ class Relay:
             The pieces to send now and, after the member's last piece, its contribution
             for the `RoundCoordinator`.
         """
-        # The member has sent a piece before it got the state that it should wait for.
+        # A member that should still wait for another site's state has sent a piece too
+        # early. The piece is ignored.
         if (upload := self._uploads.get(member)) is None:
             return [], None
         pieces, given = upload.pieces, upload.instruction
@@ -162,7 +168,9 @@ class Relay:
         upload.num_bytes += piece.num_bytes
         upload.backlog.append(piece)
 
-        # A late member may still be sending for an earlier attempt or another group.
+        # The attempt is a counter that rises with every round and every change of
+        # group. A slow member may still be sending for an earlier attempt or another
+        # group, and its pieces must not be mixed with these.
         arrived = {
             other.instruction.rank: m
             for m, other in self._uploads.items()

@@ -48,7 +48,7 @@ def get_model_step(result: Mapping[str, Any]) -> int:
 
 
 def decode_result(value: Mapping[str, Any], run: RunDirectory) -> TrainingResult:
-    """Inverts `encode_result`, for the directory that has the model."""
+    """Inverts `encode_result`. The result names the latest checkpoint in `run`."""
 
     def to_floats(metrics: LoggedMetrics) -> dict[str, float]:
         return {name: math.nan if x is None else x for name, x in metrics.items()}

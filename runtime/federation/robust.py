@@ -1,8 +1,9 @@
 """Finds the settings by which one site could bypass a robust mean.
 
 A robust mean, such as a median, keeps a few faulty sites from spoiling the updates.
-Some settings, however, believe other things that a site reports, such as its metrics or
-its count of rows. A served run refuses those settings beside a robust mean.
+Some settings, however, rely on other values that a site reports, such as its metrics or
+its count of rows. By lying about those, one site could still steer the run. A served
+run therefore refuses those settings if the scheme has a robust mean.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,9 @@ def find_bypasses(scheme: Scheme) -> Iterator[str]:
         "`non_finite`": train.non_finite != "stop"
         and ("asking for rollbacks", "remove it; the others then go on without a site"),
     }
-    if has_private_files(scheme):  # Otherwise each site derives these for itself.
+    # The next settings rely on other sites' reports only if each site has its own
+    # files. If all read the same files, each computes the statistics for itself.
+    if has_private_files(scheme):
         found |= {
             "`scale = standard`": getattr(data, "scale", None) == "standard"
             and (_COLUMNS, "scale the files' columns by numbers that all agree on"),

@@ -1,8 +1,9 @@
 """Derives from the scheme all that the coordinator and the sites must agree on.
 
-A *study* is a scheme that has been planned for the sites' data. Each party derives it
-by itself, and all get the same. The coordinator therefore knows the shape of every
-message before it arrives, and a site knows which instructions the scheme calls for.
+A *study* is a scheme that has been planned for the sites' data. The coordinator and
+each site derive it by themselves, and all get the same. The coordinator therefore knows
+the shape of every message before it arrives, and a site knows which instructions the
+scheme calls for.
 """
 
 import hashlib
@@ -48,12 +49,14 @@ from diamond.runtime.training.evaluation.site_metrics import choose_bins
 from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session
 
-# Devices round the initial weights differently, in about the seventh digit.
+# Devices round the initial weights differently, in about the seventh digit. Two sets of
+# initial weights therefore count as equal if they agree within this share of their
+# norm.
 START_TOLERANCE = 1e-4
 
 
 def check_site_scheme(scheme: Scheme) -> None:
-    """Raises `InvalidSchemeError` unless sites can train a valid scheme in rounds."""
+    """Raises `InvalidSchemeError` if a valid scheme cannot be served to sites."""
     check_support(scheme, "serve", InvalidSchemeError)
     if problems := [*_find_problems(scheme), *find_bypasses(scheme)]:
         raise InvalidSchemeError("\n".join(problems))
@@ -159,11 +162,11 @@ class Study:
 
     @property
     def skips_batches(self) -> bool:
-        """Whether a value that is not finite rolls all sites back, past its batch."""
+        """Whether a NaN or infinity makes all sites roll back and skip its batch."""
         return self.session.scheme.train.non_finite != "stop"
 
     def find_round_end(self, start: int) -> int:
-        """Returns the number of steps taken after the round that begins at `start`."""
+        """Returns the step count at the end of the round that begins at `start`."""
         steps = range(start, self.num_steps)
         return next((s + 1 for s in steps if self.has_exchange(s)), self.num_steps)
 
@@ -174,14 +177,20 @@ class Study:
 
     def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the round that ends after `step` steps is evaluated."""
-        if ends_run and self.session.regime.may_converge:  # Any step may be its last.
+        # A model that learns by sums stops when it converges, so its final evaluation
+        # may come at any step.
+        if ends_run and self.session.regime.may_converge:
             return True
         ends = (s for s in reversed(range(step)) if self.is_round_end(s))
         every = self.session.scheme.train.evaluate
         return step >= self.num_steps or crosses_multiple(next(ends, 0), step, every)
 
     def needs_mean(self, step: int) -> bool:
-        """Returns whether the sites send their replicas after `step` steps."""
+        """Returns whether the sites send their replicas after `step` steps.
+
+        They do so if an evaluation is due while their models differ, because the mean
+        of the models is what is evaluated.
+        """
         return self.is_evaluated(step) and not self.sites_agree(step)
 
     def sites_agree(self, step: int) -> bool:
@@ -193,8 +202,9 @@ class Study:
 
         That holds if the results that all sites get alike determine their common state.
         """
-        # In gossip or a ring, each site gets other results. A model that learns by sums
-        # is updated outside the compiled step, which catching up would repeat.
+        # In gossip or a ring, each site gets different results, so no common ones
+        # exist. A model that learns by sums cannot catch up either: catching up repeats
+        # only the compiled step, and such a model is updated outside it.
         is_passed_on = any("collective-permute" in pieces.kinds for pieces in batches)
         is_shared = bool(batches and batches[-1].shared) and not is_passed_on
         # Under masks, all sites take part in every round, so none has to catch up.
@@ -221,16 +231,19 @@ class Study:
     def list_common(self, step: int) -> dict[str, tuple[str, tuple[int, ...]]]:
         """Returns the layouts, by name, of the state for a site that rejoins at `step`.
 
-        The first array is the step. Where the replicas agree, the exchanges alone
-        determine these arrays. They exclude what one site's data has shaped: its
-        optimizer, its residuals of compression, and the exchanges among its own
-        devices.
+        The first array is the step. At a step at which all sites have the same model,
+        these arrays follow from the results of the exchanges alone, and so reveal
+        nothing new about a site. They exclude what one site's data has shaped: its
+        optimizer, its residuals of compression, and the state of the exchanges among
+        its own devices.
         """
         program = self.island.program
         state, axis = program.abstract_state, program.plan.axes[0].name
         common = ["params/", "variables/", "average/"]
         common += [f"rules/{axis}.", f"mixers/{axis}."]
-        # A scheme may begin with synchronous steps, which keep the optimizers equal.
+        # A scheme may begin with synchronous steps, which keep the optimizers equal. As
+        # long as only gradients have been exchanged, the optimizer's state is therefore
+        # common too.
         if all(
             exchange.subject == "gradients" or exchange.agreement.start >= step
             for exchange in self.session.plan.exchanges
@@ -272,15 +285,16 @@ class Study:
         A site is admitted only if its digest equals the coordinator's.
         """
         text = emit_scheme(self.session.scheme) + repr(self.list_common(self.num_steps))
-        # The steps of the exchanges count too. They may depend on the learning rate,
-        # which devices may round differently.
+        # The steps at which exchanges are due enter the digest too. An adaptive period
+        # may derive them from the learning rate, which devices may round differently,
+        # and the sites would then exchange at different steps.
         text += "".join(map(str, self._course))
         files = b"".join(self.session.model_files.values())
         return hashlib.sha256(text.encode() + files).hexdigest()
 
     @cached_property
     def start_sketch(self) -> list[float]:
-        """The norm and one projection of the initial weights, which tell them apart.
+        """Two numbers that identify the initial weights: a norm and a fixed projection.
 
         A digest would not do, because devices round the weights differently.
         """

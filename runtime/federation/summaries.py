@@ -1,10 +1,10 @@
 """Describes a site's data to the coordinator, which plans the run without any data.
 
 A *summary* has the shapes of a site's batches and its counts of examples and classes.
-This module adds to the `SiteSummary` of `data/sites/summaries.py` what the coordinator
-needs to build the model. From the summaries of all sites, the coordinator makes a
-*stand-in*, a dataset with the right shapes and made-up values. No summary has the
-digest of a file, with which somebody could confirm a guess of its contents.
+`data/sites/summaries.py` makes its basic form, and this module adds what the
+coordinator needs to build the model. From the summaries of all sites, the coordinator
+makes a *stand-in*, a dataset with the right shapes and made-up values. No summary has
+the digest of a file, with which somebody could confirm a guess of its contents.
 """
 
 import dataclasses
@@ -54,16 +54,21 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
     else:
         counts = [SiteCounts(data.num_examples or 0, count_held_out(data), {})]
     summary = site_summaries.summarize(scheme, data, counts)
-    # Private files may be read in different dialects, but have merged statistics.
+    # The digest of the preprocessing must be equal at all sites. Sites with files of
+    # their own leave the preprocessing out, because they may read them differently, as
+    # with another delimiter, and their statistics have been merged already.
     preprocessing = {} if has_private_files(scheme) else data.fingerprint.preprocessing
     text = json.dumps(preprocessing, sort_keys=True)
     summary["preprocessing"] = hashlib.sha256(text.encode()).hexdigest()
     summary["template"] = template
     if isinstance(scheme.model, Clicks):
         summary["hashed"] = count_categories(data.fingerprint.preprocessing)
-    if learns_by_sums(scheme.model):  # The coordinator builds the model from these.
+    # The coordinator needs the columns to build a model that learns by sums.
+    if learns_by_sums(scheme.model):
         columns = describe_columns(scheme, data)._replace(num_rows=0)
-        # Arrays only number their classes, and a site may lack the highest.
+        # In array data, classes are just numbers, and a site may have no example of the
+        # highest. The sites' lists of classes could then differ, so only a table's is
+        # sent.
         is_table = isinstance(scheme.data, Table)
         summary["columns"] = (
             columns if is_table else columns._replace(classes=())
@@ -136,10 +141,13 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
     dtypes = {name: np.dtype(getattr(ml_dtypes, x, x)) for name, (x, _) in layouts}
     counts, classes = combine(summaries)
     flow = combine_flows(summaries)
-    if not has_private_files(scheme):  # Each site has counted the same file.
+    # All sites have read the same file and report the same counts, so only those of the
+    # first are used.
+    if not has_private_files(scheme):
         counts, flow = counts[: len(first["counts"])], first.get("flow", [])
 
-    # The form of a user-defined loss is found by trying it on a batch.
+    # Planning calls a user-defined loss on a batch to learn what it returns, so the
+    # stand-in has to yield real arrays.
     def make_batch(step: int, rows: slice) -> Batch:
         rng = np.random.default_rng(step)
         return {
@@ -167,7 +175,11 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
 
 
 def _restore_template(node: Any) -> Any:
-    """Restores each `Padded` in a batch's structure, which JSON has made a list."""
+    """Restores a batch's nested structure after it has travelled as JSON.
+
+    JSON turns each `Padded`, a pair of padded sequences and their mask, into a plain
+    list.
+    """
     match node:
         case [str(values), mask] if mask == values.removesuffix("/values") + "/mask":
             return Padded(values, mask)

@@ -1,8 +1,10 @@
-"""Joins the states or models that several members report, so that none can forge one.
+"""Combines the states that several members report, so that no member can forge one.
 
-Without a robust mean, the report of a single member is trusted. Under a robust mean
-that tolerates f faulty members, 2f + 1 *witnesses* report, and each value is their
-median. Where the sound members agree, the median is their value in every bit.
+A member that is new or has fallen behind adopts the training state of the others.
+Normally one member sends that state, and is trusted. Under a robust mean that tolerates
+f faulty members, 2f + 1 members send it, and each value is the median of their reports.
+These members are called *witnesses*. Most of them are honest, so where the honest ones
+agree, the median is exactly their value.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,7 +17,8 @@ from diamond.runtime.actors.messages import Array
 def take_medians(reports: Sequence[Sequence[Array]]) -> list[Array]:
     """Returns the elementwise medians of arrays that are indexed `[member][array]`.
 
-    NaN counts as the highest value. Of two in the middle, the higher one is taken.
+    NaN counts as the highest value. With an even number of members, the higher of the
+    two middle values is taken.
 
     Example:
         >>> take_medians([[np.array([2.0, 1])], [np.full(2, np.nan)], [np.ones(2)]])
@@ -28,15 +31,18 @@ def take_medians(reports: Sequence[Sequence[Array]]) -> list[Array]:
 
 def _take_median(rows: Array) -> Array:
     # NumPy sorts NaN to the end only in its own types, and bfloat16 is not one of them.
+    # Types from outside NumPy, which have the kind "V", are therefore sorted as
+    # float32.
     keys = rows.astype(np.float32) if rows.dtype.kind == "V" else rows
     return np.asarray(np.sort(keys, axis=0)[len(rows) // 2], rows.dtype)
 
 
 class StateTransfers:
-    """The states that late and new members await, each from its witnesses."""
+    """Collects the witnesses' states for members that are new or have fallen behind."""
 
     def __init__(self) -> None:
-        # By receiver, then by sender. None stands for a state that is still owed.
+        # The states are indexed by receiver and then by sender. None stands for a state
+        # that has not arrived yet.
         self._states: dict[int, dict[int, Sequence[Array] | None]] = {}
 
     def __contains__(self, receiver: int) -> bool:
@@ -47,7 +53,11 @@ class StateTransfers:
         self._states |= {receiver: dict.fromkeys(senders) for receiver in receivers}
 
     def add(self, sender: int, state: Sequence[Array]) -> list[tuple[int, list[Array]]]:
-        """Takes a state, and returns the receivers that now have theirs, with it."""
+        """Records the state that `sender` has reported.
+
+        This returns a pair `(receiver, median state)` for each receiver whose witnesses
+        have now all reported.
+        """
         complete = []
         for receiver in self._list_waiting(sender):
             self._states[receiver][sender] = state

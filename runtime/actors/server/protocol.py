@@ -8,7 +8,11 @@
     NonFinite       as for Ready, after rolling back to the latest checkpoint
     Measured        nothing
 
-`actors/protocol.py` declares the messages that members in rounds send too.
+A member is a process that computes gradients, and a batch shard is the part of a batch
+that one member computes. The scheduler applies the scheme's consistency rule, which may
+make a fast member wait. A large model is sent in several chunks. `Ready`, `NonFinite`
+and `Measured` are declared in `actors/protocol.py`, because training without a server
+uses them too.
 """
 
 from collections.abc import Sequence
@@ -25,7 +29,11 @@ class Compute(Message, kind="train"):
 
 
 class Evaluate(Message, kind="evaluate"):
-    """The server asks to evaluate any attached model, and says if the run ends."""
+    """The server asks a member to evaluate the model in `arrays`, or to end the run.
+
+    `arrays` is empty if no evaluation is due. If `ends` is set, the run ends after any
+    evaluation.
+    """
 
     step: int
     ends: bool

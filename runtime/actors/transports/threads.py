@@ -1,8 +1,9 @@
-"""Runs a member as a thread of this process, in turns with whoever drives it.
+"""Runs a member as a thread of this process, which takes turns with the caller.
 
-A member is a function that talks to the coordinator through a `Link`. One that is
-started or sent a message runs until it blocks in `receive`. So only one thread runs at
-a time, and a replay is deterministic.
+A member is a function that talks to the coordinator through a `Link`. When the caller
+starts a member or gives it a message, the caller waits until the member blocks in
+`receive` again. This stretch is the member's *turn*. Only one thread runs at a time, so
+the replay of a logged run gives the same result every time.
 """
 
 import contextlib
@@ -48,7 +49,7 @@ class MemberThread(threading.Thread):
         self.join()
 
     def run(self) -> None:
-        """Runs in the new thread."""
+        """Runs the member's function in the new thread, and ends its last turn."""
         try:
             with contextlib.suppress(ConnectionError):
                 self._main(self)

@@ -1,9 +1,10 @@
-"""Keeps the pieces of a site that is ahead of its group, in little memory.
+"""Queues the uploads of a site that is ahead of the others, in little memory.
 
-The coordinator adds up a piece only once every site has sent it. Adding the pieces as
-they come would make the rounding depend on their order of arrival. Slowing a fast site
-down would make it as late as the slowest, and a quorum could then never go on without
-that one. So the early pieces wait, on disk if they are many.
+A site uploads its part of an exchange in *pieces*, and the coordinator adds up a piece
+only once every site has sent it. Adding the pieces as they come would make the rounding
+depend on their order of arrival. Making a fast site wait before it uploads more would
+make it finish as late as the slowest site, so a quorum could never go on without the
+slowest. The early pieces are therefore accepted and queued, on disk if they are many.
 """
 
 import contextlib
@@ -65,6 +66,6 @@ class Backlog:
     def _open(self) -> io.BufferedRandom:
         if self._file is None:
             self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
-        # Each use gets a new buffer, because a kept one would retry a failed write
-        # before every read.
+        # Each use gets a new buffer. After a write to a full disk, an old buffer would
+        # retry that write before every read, and so make the read fail too.
         return open(self._file.fileno(), "r+b", closefd=False)

@@ -1,9 +1,10 @@
 """Decides what happens when a site comes late, or returns with other data.
 
-Before the first checkpoint, all sites describe their data anew, and the run starts
-again. The same happens to a model that learns by sums, since all its passes must read
-the same rows. Any other run keeps the columns' scaling and categories with which its
-weights were trained, and the site's data has to fit those.
+If there is no checkpoint yet, all sites describe their data anew, and the run starts
+again from step 0. The same happens at any time to a model that learns by sums, since
+all its passes over the data must read the same rows. Any other run goes on. It keeps
+the columns' scaling and categories with which the model has been trained, and the
+site's data has to fit those.
 """
 
 from collections.abc import Iterator
@@ -36,15 +37,17 @@ def review_table(
 ) -> Iterator[str]:
     """Compares a site's new or changed table with the others, and yields warnings.
 
-    `scan` has the table's statistics, and `first` those of all sites when the run
-    began. Each warning is a phrase to follow "site 2".
+    `scan` has the table's statistics, and `first` has those of all sites when the run
+    began. Each warning lacks a subject, so that the caller can put "site 2" before it.
 
     Raises:
-        ValueError: If it has a new class, or a column fits no table so far.
+        ValueError: If the table has a class that the run began without, or a column
+            whose unit or coding conflicts with that column in every table seen so far.
     """
     known = {int(other): each for other, each in record.scans.items() if each}
-    # An older record has shorter scans, which were never compared. This table may then
-    # have been trained on already, so a conflict is only worth a warning.
+    # A record written by an earlier release has scans with fewer parts, and that
+    # release did not compare the tables. The model may thus have been trained on this
+    # table already, so a conflict causes only a warning.
     is_stored = site in known and len(known[site]) < len(scan)
     merged = {other: each for other, each in enumerate(first) if each}
     encoded = comparison.tabulate(merged | {-1: scan})

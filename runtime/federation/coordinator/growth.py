@@ -38,12 +38,15 @@ def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity
 
 
 def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
-    """Adds the new sites of `scheme` to the record of a run that has checkpoints.
+    """Adds the new sites of `scheme` to the coordinator's record of a run.
 
-    The record must still have the text of the former scheme.
+    The run must have checkpoints, and `record.scheme` must still be the scheme under
+    which they were written, since the two schemes are compared here.
 
     Raises:
-        SetupError: If the scheme has fewer sites, or differs in more than its batch.
+        SetupError: If `scheme` has fewer sites than before, or has changed in more than
+            its sites and its batch size. It is also raised if the run has masked sums,
+            or its sites do not each read files of their own.
     """
     old = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
     before, after = record.meta["mesh"][old.mesh[0].name], scheme.mesh[0].size
@@ -66,8 +69,11 @@ def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
     if must_restart(scheme, record):
         record.restart()
     elif SUMMARY in record.gathered:
-        # The trained weights fix the number of classes, so new sites may add none.
+        # The model's output layer fixes the number of classes. It is recorded, so that
+        # a new site with a further class can be refused.
         record.meta["classes"] = combine(record.gathered[SUMMARY])[1]
-    # The scans keep the scaling as it is. Counts and shapes are gathered again.
+    # The stored scans, the statistics of the sites' columns, are kept so that the
+    # columns are scaled as before. The sites' other descriptions of their data are
+    # dropped, so all sites report their counts of examples and their shapes again.
     scans = record.gathered.get(SCAN)
     record.gathered = {SCAN: [*scans, *[None] * after][:after]} if scans else {}

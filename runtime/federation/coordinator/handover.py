@@ -1,9 +1,10 @@
 """Ends a served run: the coordinator obtains the final model, and all sites get it.
 
 The coordinator has no model of its own, so it asks a site that has saved the final
-step. Under a robust mean it asks several, and takes their median. A site that was late,
-away or invited since then fetches the model from the coordinator, even from one that is
-started again on the finished run.
+step. Under a robust mean it asks several, and takes the median of their models. A site
+that lacks the final model, because it was slow, disconnected or invited later, fetches
+it from the coordinator. That also works if `diamondc serve` is started again on the
+finished run.
 """
 
 import statistics
@@ -26,11 +27,13 @@ from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.system.notes import as_warning
 
-# The coordinator waits this long for sites that are not connected.
+# Once no site is connected, the coordinator waits this long for the sites that still
+# lack the model, and then exits.
 AWAY_SECONDS = 600.0
-# The state of a connection is one of these two while the coordinator waits for the
-# site. It is one of `_OFFERS`, the kind of the site's message, while the site waits for
-# the coordinator.
+# Each connection has a state. While the coordinator waits for the site, it is `_TOLD`
+# (a message was sent to the site) or `_UPLOADING` (the site was asked for the model).
+# While the site waits for the coordinator, it is one of `_OFFERS`: the site has said
+# that it has the model, or has asked for it.
 _TOLD, _UPLOADING = "told", "uploading"
 _OFFERS = protocol.HasModel.kind, protocol.SendModel.kind
 _SIZE_FIELD = {"inputs": partial(is_count, limit=MAX_INPUTS_BYTES)}
@@ -55,7 +58,8 @@ class Handover:
         self._finish = make_finish(record.result, record.find_history(self._step))
         self._states: dict[int, str] = {}  # by connection
         self._asked_at: dict[int, float] = {}
-        # This has the size of the JSON that goes with the model, by connection.
+        # A site sends the model with JSON that describes its preprocessing. This has
+        # the announced size of that JSON, by connection.
         self._input_sizes: dict[int, int] = {}
         self._uploads: dict[int, tuple[Sequence[Array], bytes]] = {}  # by site
 
@@ -99,15 +103,15 @@ class Handover:
                 self._reception.drop(guest, protocol.describe_silence(patience))
 
     def _answer_sites(self, missing: set[int]) -> set[int]:
-        """Answers the sites that it can, and returns those that get no model."""
+        """Answers the waiting sites, and returns those told that there is no model."""
         by_state: dict[str | None, list[Guest]] = {}
         for guest in self._reception.list_ready():
             by_state.setdefault(self._states.get(guest.connection), []).append(guest)
         holders, askers = (by_state.get(kind, []) for kind in _OFFERS)
         unheard = [guest for guest in holders if guest.site not in self._uploads]
         for guest in by_state.get(None, []):
-            # These are allowed at any time, since a late site may still send the
-            # messages of its round first.
+            # These two messages are accepted at any time, since a slow site may first
+            # send the remaining messages of its last round.
             guest.owed.allow(Expected(protocol.HasModel.kind, _SIZE_FIELD))
             guest.owed.allow(Expected(protocol.SendModel.kind))
             self._send(guest, self._finish)
@@ -125,7 +129,8 @@ class Handover:
             unheard[0].owed.expect_one_of(upload, Expected(protocol.Decline.kind))
             self._send(unheard[0], protocol.SendModel(), _UPLOADING)
         elif missing <= {x.site for x in askers + holders}:
-            # No site that could bring the model is still away.
+            # All remaining sites are connected and none can supply the model, so
+            # waiting longer would not help.
             for guest in holders:
                 self._dismiss(guest)
             for guest in askers:
@@ -158,7 +163,8 @@ class Handover:
         models, texts = zip(*self._uploads.values(), strict=True)
         self._uploads.clear()
         inputs = check_type(dict, parse_json(statistics.mode(texts)))
-        # A site sends its tokenizer only if it differs from the coordinator's.
+        # A site sends its tokenizer only if it differs from the coordinator's, so the
+        # coordinator fills in its own copy otherwise.
         if self._reception.tokenizer:
             inputs.setdefault("tokenizer", self._reception.tokenizer)
         self._models.write_model(self._step, take_medians(models), self._step)

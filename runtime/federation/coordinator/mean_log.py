@@ -3,8 +3,12 @@
 The *means* are the results of an exchange that all sites get alike. They are usually
 compressed, and so much smaller than the training state. A site that becomes ready
 during training gets the means that it has missed in *laps*, and reports as ready after
-each. The others train on until the site is one round behind, or no longer gains on
-them. `site/catch_up.py` is the site's side, and `record.py` explains histories.
+each. A lap holds all the means up to the latest exchange. The other sites train on
+meanwhile, and wait for the site only once it is a single round behind, or no longer
+gains on them. `site/catch_up.py` is the site's side.
+
+A *history* is a random name that is drawn whenever training starts or resumes. It tells
+apart two states of the same step, one from before a rollback and one from after it.
 """
 
 from collections import deque
@@ -26,7 +30,7 @@ _GONE_BACK = "it has no state that the latest means follow"
 
 @dataclass
 class Position:
-    """The state that a site has once it has applied all that was sent to it."""
+    """The state that a site will have once it has applied all the means sent to it."""
 
     step: int
     history: str
@@ -37,8 +41,8 @@ class Position:
 class MeanLog:
     """The means of the latest consecutive rounds.
 
-    The log holds fewer bytes than the sites' common state has, because beyond that it
-    is cheaper to send the state.
+    The log holds fewer bytes than the part of the training state that all sites share,
+    because beyond that size it is cheaper to send a returning site that state.
 
     Args:
         study: The planned run.
@@ -51,7 +55,7 @@ class MeanLog:
         self.begin(0, "", None)
 
     def begin(self, step: int, history: str, saved_history: str | None) -> None:
-        """Starts a history at the checkpoint of `step`, which has `saved_history`."""
+        """Starts `history` from the checkpoint of `step`, saved in `saved_history`."""
         self._history, self._origin = history, [step, saved_history]
         self.forget(step)
 
@@ -62,7 +66,11 @@ class MeanLog:
         self._num_bytes, self._reason = 0, reason
 
     def accepts(self, batches: Sequence[Pieces]) -> bool:
-        """Returns whether to collect the means of an exchange."""
+        """Returns whether to collect the means of an exchange.
+
+        `batches` has the exchange's groups of collectives, each of which makes one trip
+        through the coordinator.
+        """
         # An uncompressed mean is nearly as large as the state, so keeping it would cost
         # a copy in every round and save little.
         is_small = 2 * sum(count_bytes(x.shared) for x in batches) < self._capacity
@@ -71,7 +79,7 @@ class MeanLog:
     def add(
         self, end: int, batches: Sequence[Pieces], group: Group, means: list[Array]
     ) -> None:
-        """Records an exchange that has become final, after `end` steps."""
+        """Records the means of the completed exchange that follows `end` steps."""
         if not self.accepts(batches):
             is_determined = self._study.follows_from_means(batches)
             self.forget(end, _TOO_LARGE if is_determined else _UNDETERMINED)
@@ -86,7 +94,8 @@ class MeanLog:
 
     def reaches(self, position: Position | None) -> bool:
         """Returns whether the means lead from a state to the latest exchange."""
-        # A site that was cut off may be within the round that is under way.
+        # A site that lost its connection may already have taken some steps of the
+        # current round, so its step may lie beyond the latest exchange.
         limit = max(self._end, self._study.find_round_end(self._end) - 1)
         if position is None or not self._start <= position.step <= limit:
             return False
@@ -125,8 +134,8 @@ class MeanLog:
     def make_lap(self, position: Position, *, reports: bool) -> list[Message]:
         """Returns the messages that bring a site to the latest exchange.
 
-        This advances `position`. With `reports`, the site then says again that it is
-        ready.
+        This advances `position`. With `reports`, the site is told to send SiteReady
+        again after the lap, so that it can be given another.
         """
         lap = Lap([position.step, position.history], self._end, self._history, reports)
         missed = self._list_missed(position)

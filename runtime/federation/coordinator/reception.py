@@ -2,11 +2,15 @@
 
 The coordinator has no data, so it can plan only once the sites have described theirs.
 They do so in *questions*: each site sends its own value, and waits for the answer with
-the values of all. Tables are compared before their answer goes out. `changes.py` deals
-with a description that comes after the answer has been fixed.
+the values of all. The questions are the *scan* (statistics of the columns, or names of
+classes) and the *summary* (counts and shapes of the examples). A masked run has three
+more. Before the scans are answered, the sites' tables are compared for conflicting
+units or codings. An answer is fixed once it has been given, and `changes.py` deals with
+a site that brings other data afterwards.
 
-Every later message of a site passes through here too. It is checked against what the
-site owes, decoded, and then handed to `transport.py` or `handover.py`.
+Every later message of a site passes through here too. It is checked against the
+messages that the site *owes*, those that the protocol calls for next. It is then
+decoded, and handed to `transport.py` or `handover.py`.
 """
 
 import threading
@@ -62,12 +66,13 @@ class Guest:
     """One connection of a site.
 
     Attributes:
-        connection: The connection's number at the hub.
+        connection: The number that the `Hub`, the listening port, gave the connection.
         site: The site's index, as its certificate shows it.
         owed: The messages that the site may send next.
         awaits: The kind of the question whose answer the site waits for, if any.
-        saved: The `[step, history]` of the site's checkpoints, or None until it is
-            ready.
+        saved: The `[step, history]` of each of the site's checkpoints, where the
+            history names the start of training that it stems from. This is None until
+            the site is ready to train.
         dropped_for: Why it was dropped, after which its messages are ignored.
         warnings: The warnings about the site's data, which go out with each answer.
         offer: The site's latest public keys for the masks of the rounds.
@@ -98,12 +103,13 @@ class Reception:
     Attributes:
         hub: The listening port. The caller sets it afterwards, because a hub can only
             be created with this object's `check`.
-        listing: The files in `model_folder` that sites may fetch. The caller sets both.
+        listing: The size and digest of each file of an imported model, which sites may
+            fetch from `model_folder`. The caller sets both attributes.
         tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
         guests: The open connections, by number.
-        record: The run's record, which the later stages take from here, as they do
-            `note`.
-        label: Formats sites' numbers with their names, for the coordinator's user only.
+        record: The run's record, which `transport.py` and `handover.py` use too.
+        label: Formats sites' numbers with their names. The names are shown only to the
+            coordinator's user, and other sites do not learn them.
     """
 
     hub: Hub
@@ -155,8 +161,9 @@ class Reception:
     def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
         """Handles the hub's next event, and returns it if it concerns a later stage.
 
-        Those are the messages of a site from SiteReady on, and the loss of a site that
-        was ready. The result is None for any other event, and after `timeout` seconds.
+        The later stages are training and the handover of the model. They get a site's
+        SiteReady and all its messages after that, and the loss of a site that was
+        ready. The result is None for any other event, and after `timeout` seconds.
         """
         self._answer_questions()
         event = self.hub.receive(timeout)
@@ -171,7 +178,8 @@ class Reception:
             # left.
             if guest.awaits:
                 self._values[guest.awaits].pop(site, None)
-            # A site that has failed may hang up before it is dropped.
+            # A site that reports a failure may hang up before the hub drops it. The
+            # reported failure is then a better reason than the closed connection.
             reason = guest.dropped_for or content
             if guest.saved is not None:
                 return guest, reason
@@ -200,7 +208,7 @@ class Reception:
         self.hub.send(guest.connection, message)
 
     def drop(self, guest: Guest, reason: str) -> None:
-        """Ends a connection. `reason` is a phrase to follow "site N"."""
+        """Ends a connection. The user sees `reason` after the words "site N"."""
         guest.dropped_for = clean_text(reason)
         self.hub.drop(guest.connection, reason)
 
@@ -222,8 +230,9 @@ class Reception:
         return False
 
     def list_ready(self) -> list[Guest]:
-        """Returns the connections that have compiled their steps."""
-        guests = list(self.guests.values())  # The hub's threads add to the dict.
+        """Returns the connections whose sites are ready to train."""
+        # The dict is copied, because the hub's threads may add to it meanwhile.
+        guests = list(self.guests.values())
         return [g for g in guests if g.saved is not None and not g.dropped_for]
 
     def _handle(self, guest: Guest, message: Message) -> bool:
@@ -260,7 +269,8 @@ class Reception:
     def _greet(self, guest: Guest) -> None:
         """Offers the scheme to a site that has connected, and awaits its answer."""
         self.note(f"site {self.label(guest.site)} has connected")
-        # A site that has only lost its connection does not describe its data again.
+        # A site that has only lost its connection does not describe its data again, so
+        # it may answer with SiteReady at once.
         again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
         guest.owed.expect_one_of(self._questions[0], *again)
         if is_masked(self._scheme):
@@ -315,8 +325,8 @@ class Reception:
             return None
         if not before:
             return changes.ADDED
-        # A scan in an older record lacks the last entries, so only its own are
-        # compared.
+        # A scan that an earlier release has stored lacks the last parts, so only the
+        # parts that it has are compared.
         return None if before == now[: len(before)] else changes.CHANGED
 
     def _warn(self, guest: Guest, phrase: str) -> None:
@@ -404,12 +414,14 @@ class Reception:
         """Tries to fix the answer to a question, and returns whether it has.
 
         An answer needs the values of all sites or, after a wait, those of
-        `num_to_start`. The value of a present site then stands in for each absent one.
+        `num_to_start`. In the second case, each absent site is assumed to have the
+        value of the first site that is present, so that the run can be planned.
         """
         values, now = self._values[kind], time.monotonic()
         if len(values) < self.num_to_start:
             return False
-        # Those that missed the first question are not awaited a second time.
+        # A site that was absent for the first question is not awaited for the later
+        # ones, which would delay the start again.
         first = self._values[self._questions[0].kind]
         is_complete = len(values) == self._num_sites or (
             values is not first and values.keys() >= first.keys()
@@ -426,14 +438,14 @@ class Reception:
                 del self._deadlines[kind]
                 return False
             self.record.scans = {str(s): values.get(s, []) for s in sites}
-            # The last entry of a table's scan serves only the comparison above, so the
-            # other sites do not get it.
+            # The fourth part of a table's scan, the profile of its columns, is needed
+            # only for the comparison above, so the other sites do not get it.
             values = {site: scan[:3] for site, scan in values.items()}
         elif not self.record.saved:
             self.record.marks |= {str(s): "" for s in sites if s not in values}
         substitute = values[min(values)]
-        # The counts of used and excluded rows are left out, lest a report show them as
-        # the absent site's.
+        # The substitute gets no counts of used and excluded rows. Otherwise a report
+        # would show another site's counts as those of the absent site.
         if kind == protocol.SUMMARY:
             substitute = {key: x for key, x in substitute.items() if key != FLOW}
         self._answers[kind] = [values.get(s, substitute) for s in sites]

@@ -1,8 +1,9 @@
 """Follows which sites are connected, and which of them have agreed to the scheme.
 
-`diamondc status` reads this from a file in the run directory. It also decides the fate
-of a site's invitation: consent uses it up, while a site that fails before that returns
-it, and may try again from another directory.
+`diamondc status` reads this from a file in the run directory. A site's progress also
+decides what becomes of its invitation. Once the site agrees to the scheme, the
+invitation is used up. If the site fails before that, the invitation becomes valid
+again, so the site may try again from another run directory, with a new key.
 """
 
 import contextlib
@@ -24,7 +25,7 @@ _AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, SiteReady.ki
 
 
 class Roster:
-    """Learns how far each site has come from the kinds of its accepted messages."""
+    """Infers from a site's messages whether it has agreed to the scheme."""
 
     def __init__(
         self, reception: Reception, authority: Authority, run_dir: Path, min_sites: int

@@ -71,7 +71,8 @@ class ServeOptions:
         min_sites: The fewest sites with which training starts and goes on. By default,
             all have to be there at the start, and a majority suffices afterwards.
         timeout: Seconds of silence after which a site is lost.
-        patience: Seconds after which a site that is alive but owes an answer is lost.
+        patience: Seconds after which a site is dropped if it still sends heartbeats but
+            has not answered an instruction.
         plugins: The digest of each plugin, from `digest_plugins`.
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
@@ -181,7 +182,11 @@ def _serve(
 
 
 def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
-    """Returns the fewest sites that may train. Every larger group can exchange too."""
+    """Returns the fewest sites with which training may go on.
+
+    Some exchanges work only for certain numbers of sites. The result is such that the
+    exchange works for this number and for every larger one.
+    """
     num_sites = scheme.mesh[0].size
     if wanted is not None and wanted > num_sites:
         raise SetupError(f"--min-sites {wanted}, but the mesh has only {num_sites}")
@@ -211,7 +216,7 @@ def _open_record(
     options: ServeOptions,
     progress: Progress,
 ) -> tuple[Record, Study | None]:
-    """Returns the record for serving `scheme`, and its study once sites have come."""
+    """Returns the run's record, and its study if the data has been described."""
     record = read_record(run.path)
     if not record.scheme and run.list_saved_steps():
         raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
@@ -223,7 +228,8 @@ def _open_record(
         record.scheme, record.result = text, None
         if not record.saved:
             record.gathered, record.left_out = {}, []
-    # The sites would refuse rounds that skip batches under this scheme.
+    # Earlier training has skipped batches that gave a NaN or an infinity.
+    # `non_finite = stop` allows no skipping, so the sites would refuse the rounds.
     if record.left_out and scheme.train.non_finite == "stop":
         raise SetupError(f"{run.path} has skipped batches: keep `non_finite` as it was")
     if protocol.SUMMARY not in record.gathered:
@@ -242,7 +248,7 @@ def _open_record(
 def _plan(
     scheme: Scheme, record: Record, options: ServeOptions, progress: Progress
 ) -> Study:
-    """Plans the study on a stand-in for the data that the sites have described."""
+    """Plans the study on made-up data with the shapes that the sites have described."""
     data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
     try:
         rules = find_rules(record.format)
@@ -250,12 +256,14 @@ def _plan(
             scheme, options.root, data, progress.note, is_traced=True, rules=rules
         )
     except Failure:
-        if not record.saved:  # The sites may mend their data, and describe it again.
+        # The descriptions are forgotten, so that the sites can correct their data and
+        # describe it again.
+        if not record.saved:
             replace(record, gathered={}).write(options.run_dir)
         raise
     # Drawing the initial weights takes several times their size in memory. The
-    # coordinator takes no step that would reuse it, so large blocks go back to the
-    # system.
+    # allocator would keep that memory for later steps, but the coordinator takes none.
+    # It is therefore told to return large blocks to the operating system.
     return_large_blocks(2**24)
     preflight(study.session, progress.note, study.num_sites)
     return study
@@ -353,8 +361,8 @@ def _train(
 def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
     """Traces the exchanges of a group that lacks one site.
 
-    This happens while the sites compile, so that they need not wait for it after a
-    loss.
+    Tracing yields the shapes of the messages, and takes time. It is done while the
+    sites compile, so that they need not wait for it when one of them drops out.
     """
     steps = filter(study.has_exchange, range(study.num_steps))
     for step in itertools.islice(steps, num_exchanges):

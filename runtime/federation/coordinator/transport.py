@@ -1,10 +1,16 @@
 """Connects the sites of a served run to the `RoundCoordinator`, as its members.
 
-The `RoundCoordinator` leads the rounds as it does for local processes. This `Transport`
-removes from its instructions whatever would make a site send more than the scheme calls
-for, and predicts each site's answers. In the other direction, it relays the pieces of
-the exchanges and adds up the sites' evaluations. A site that fails or sends nonsense
-counts as a lost member, and does not end the run.
+The `RoundCoordinator` leads the rounds as it does for local processes, which it calls
+*members*. It may ask them for more than a site has agreed to send, such as an extra
+evaluation. This `Transport` therefore removes from its instructions whatever would make
+a site send more than the scheme calls for, and predicts each site's answers. In the
+other direction, it relays the pieces of the exchanges and adds up the sites'
+evaluations. A site that fails or sends nonsense counts as a lost member, and does not
+end the run.
+
+Two terms recur. A *history* is a random name that is drawn whenever training starts or
+resumes, and tells apart checkpoints of the same step. The *means* are the results of an
+exchange that all sites get alike, from which a returning site can catch up.
 """
 
 import math
@@ -46,17 +52,20 @@ class _Member:
     guest: Guest
     instruction: Instruction = field(default_factory=Instruction)
     history: str = ""
-    # This is `instruction`, or that of a later Regroup.
+    # This is the instruction under which the site contributes. It is `instruction`
+    # unless the group has changed since, and a Regroup has brought a new one.
     attempt: Instruction = field(default_factory=Instruction)
-    # These batches of collectives are still to come in this round.
+    # A batch is a set of collectives that make one trip through the coordinator. These
+    # batches are still to come in this round.
     batches: deque[Pieces] = field(default_factory=deque)
     evaluates_at: int | None = None
     has_ended: bool = False
     has_trained: bool = False  # whether it has finished a round
     # This is when it was last asked for something, or infinite while it owes nothing.
     asked_at: float = math.inf
-    position: Position | None = None  # how far it has caught up, while it does
-    # This has the step at which `attempt` ends, and all its batches.
+    # While the site catches up, this is the state that it has reached.
+    position: Position | None = None
+    # This has the step at which `attempt` ends, and all the batches of its exchange.
     exchange: tuple[int, list[Pieces]] = (0, [])
     # These are the means of the batches that were answered so far.
     means: list[Array] = field(default_factory=list)
@@ -65,8 +74,8 @@ class _Member:
 class SiteTransport:
     """Carries the messages of the rounds between the sites and their coordinator.
 
-    Each connection is a member of its own, whose id modulo the number of sites is the
-    index of its site.
+    A site that reconnects counts as a new member. A member's id is
+    `connection * num_sites + site`, so the site can be read from it.
 
     Args:
         study: The planned run.
@@ -111,8 +120,10 @@ class SiteTransport:
     def find_start(self) -> tuple[int, int]:
         """Returns the `(step, clock)` at which training starts or resumes.
 
-        That is the newest recorded checkpoint that enough sites have. If there is none,
-        it is the newest recorded one, for which the run then waits.
+        The step is that of the newest recorded checkpoint that enough ready sites have:
+        one site, or several under a robust mean. If there is no such checkpoint, it is
+        the newest recorded one, and the run waits for sites that have it. The clock
+        counts optimizer steps, and equals the step in a served run.
         """
         held = [m.guest.saved or [] for m in self._members.values()]
         recorded = self._record.saved
@@ -144,7 +155,7 @@ class SiteTransport:
         return holders
 
     def count_awaited(self) -> int:
-        """Returns how many sites a start waits for. A revoked one will not come."""
+        """Returns how many sites a start waits for. Revoked sites are left out."""
         return max(len(self._reception.hub.list_sites()), self._min_sites)
 
     def can_catch_up(self, member: int) -> bool:
@@ -160,7 +171,9 @@ class SiteTransport:
             if site.attempt.rank == site.attempt.group[0]:
                 self._record_means(member, site)
             message = self._relay.confirm(member)
-        # A state precedes the pieces of its round, which are thus still expected.
+        # AdoptState gives a site the state from which it will train in this round, so
+        # its pieces are still to come. Any other message ends the wait for its earlier
+        # pieces.
         if not isinstance(message, rounds.AdoptState):
             self._relay.forget(member)
         if isinstance(message, rounds.Instruct):
@@ -226,8 +239,9 @@ class SiteTransport:
         if any(given.clock + len(given.shard_ids) == end for given in dealt):
             self._means.add(end, batches, group, site.means)
         else:
-            # The run goes on from the state of a late site, which cannot be derived
-            # from the logged means.
+            # Every site in this exchange is late, that is, still works on an earlier
+            # round. The run goes on from the state of such a site, which cannot be
+            # derived from the logged means, so they are dropped.
             self._means.forget(end)
 
     def _send_lap(self, site: _Member, *, reports: bool) -> None:
@@ -247,12 +261,14 @@ class SiteTransport:
         return [Expected(protocol.Piece.kind, {}, layouts) for layouts in pieces.sent]
 
     def _revise(self, given: Instruction, end: int | None) -> Instruction:
-        """Limits an instruction to what the scheme calls for, and adds timed saves.
+        """Limits an instruction to what the scheme calls for, and may add a checkpoint.
 
+        A scheme without a checkpoint interval gets a checkpoint every `SAVE_SECONDS`.
         `end` is the step at which the round ends, or None if it has no steps.
         """
         study = self._study
-        # The clock is read once for each step, so that all sites save or none does.
+        # The time is checked only once for each step, so that all sites save or none
+        # does.
         if given.step != self._step:
             is_due = self.now() > self._save_time + SAVE_SECONDS
             has_interval = study.session.scheme.train.checkpoint is not None
@@ -287,7 +303,8 @@ class SiteTransport:
 
     def _drop_hung_sites(self) -> None:
         """Drops the sites that have owed an answer for longer than the patience."""
-        # Heartbeats come from a thread of their own, and miss a hung device or disk.
+        # A site sends heartbeats from a separate thread, so they go on while its device
+        # or disk hangs. The connection's timeout would thus never notice such a site.
         now = self.now()
         for site in self._members.values():
             if now > site.asked_at + self._patience:
@@ -307,11 +324,14 @@ class SiteTransport:
         for site in awaited:
             given, connection = site.instruction, site.guest.connection
             is_usual = not (given.sends_replica or given.sends_state or given.ends_run)
-            if not site.has_trained:  # Its first round shows how slow its link is.
+            # In a site's first round, the timeout stays as it is. The site is only
+            # asked for heartbeats, which measures the delay of its link.
+            if not site.has_trained:
                 self._reception.hub.hurry(connection, math.inf)
             elif are_enough and is_usual and self._means.accepts(site.exchange[1]):
-                # The site's work of this round would be lost, which is worth a tenth of
-                # the round's time so far.
+                # Dropping the site would waste its work of this round. It may therefore
+                # be silent for at least a tenth of the time that the round has taken so
+                # far.
                 self._reception.hub.hurry(connection, (self.now() - site.asked_at) / 10)
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
@@ -347,14 +367,16 @@ class SiteTransport:
                 label = self._label(guest.site)
                 reason = f"site {label} found a value of step {step:,} not finite"
                 passed_on = replace(message, reason=reason)
-                # A rollback cannot reach the sites that have ended the run already.
+                # Other sites may have ended the run already, and cannot roll back. The
+                # user is therefore warned that this site's metrics are missing.
                 if site.instruction.ends_run:
                     self._note(as_warning(f"{reason}, and gave no metrics"))
             case Saved():
                 passed_on = message if self._record_checkpoint(site) else None
             case protocol.SiteDone(converged, replica, loss=loss):
                 site.has_trained = True
-                # The event log has a loss for each step, so the mean stands in for all.
+                # A site reports only the mean loss of its round. The event log needs a
+                # loss for each step, so the mean is repeated.
                 ids = site.instruction.shard_ids
                 losses = [] if loss is None else [loss] * len(ids)
                 passed_on = rounds.Done(losses, converged, replica)
@@ -364,7 +386,7 @@ class SiteTransport:
             self._deliveries.append((member, passed_on))
 
     def _welcome(self, member: int, guest: Guest, ready: protocol.SiteReady) -> None:
-        """Offers a ready site for the next round, unless it first has to catch up."""
+        """Passes a ready site to the `RoundCoordinator`, unless it has to catch up."""
         is_new = member not in self._members
         position = None if is_new else self._members[member].position
         site = self._members[member] = _Member(guest)
@@ -404,8 +426,9 @@ class SiteTransport:
         owed = {site.evaluates_at for site in self._members.values()}
         for step in sorted(self._sums.keys() - owed):
             sums = self._sums.pop(step)
-            # With too few sites the run rolls back, and their metrics must not decide
-            # which step `keep` chooses.
+            # With too few sites, the run rolls back. Their metrics are dropped, since
+            # they could otherwise decide which checkpoint the setting `keep` retains as
+            # the best.
             if len(sums) < self._min_sites and step < self._study.num_steps:
                 continue
             by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
@@ -413,7 +436,7 @@ class SiteTransport:
             self._deliveries.append((member, Measured(step, overall, [*sites])))
 
     def _deliver_end(self, member: int) -> None:
-        """Reports the end of the run, once all sites that were told to have ended."""
+        """Reports the run's end once every site that was told to end has done so."""
         ending = [site for site in self._members.values() if site.instruction.ends_run]
         if ending and all(site.has_ended for site in ending):
             self._deliveries.append((member, End()))

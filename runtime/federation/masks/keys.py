@@ -1,14 +1,15 @@
 """Derives the masks from the sites' keys, and applies them.
 
 Each site makes an *offer*. It has the site's lasting P-256 public key, a fresh X25519
-public key, the site's `min_givers` (see `Masker`), and a signature of the last two by
-the first. From the offers of all sites, each pair of sites derives a secret. For each
-message, HKDF turns that secret into an AES-256-CTR stream, which the site with the
+public key, and `min_givers`, the fewest sites over which its held-out metrics may be
+summed. The site signs the last two with its lasting key, so the coordinator cannot
+replace them. From the offers of all sites, each pair of sites derives a secret. For
+each message, HKDF turns that secret into an AES-256-CTR stream, which the site with the
 lower index adds and the other subtracts.
 
-Site 0 also gives all sites a common key for `tags.py`. It travels as one *seal* for
-each site, an encryption that only this site can undo. docs/guides/masked_sums.md
-describes the whole protocol.
+Site 0 also gives all sites a common key, with which they verify the totals (see
+`tags.py`). It travels as one *seal* for each site, an encryption that only this site
+can undo. docs/guides/masked_sums.md describes the whole protocol.
 """
 
 import base64
@@ -57,7 +58,11 @@ def is_offer(value: Any) -> bool:
 
 
 def name_roster(offers: Sequence[Offer]) -> str:
-    """Returns the code that people compare: 128 bits of a digest of the sites' keys."""
+    """Returns a code of 128 bits that identifies the sites' lasting keys.
+
+    The sites' users compare it with each other, to be sure that the coordinator has not
+    replaced a key or invented a site.
+    """
     bits = bytes.fromhex(digest("diamond roster", [offer[0] for offer in offers]))[:16]
     letters = base64.b32encode(bits).decode().rstrip("=").lower()
     return "-".join(letters[start : start + 4] for start in range(0, len(letters), 4))
@@ -66,17 +71,19 @@ def name_roster(offers: Sequence[Offer]) -> str:
 def list_met_minimums(offers: Iterable[Offer]) -> list[int]:
     """Returns the `min_givers` of those sites that give their metrics.
 
-    A site gives them only if at least that many sites do, itself included.
+    A site contributes its held-out metrics to the masked sum only if at least
+    `min_givers` sites do, itself included.
     """
     least = [int(offer[2]) for offer in offers if int(offer[2])]
-    # A site that keeps its metrics may leave too few for another.
+    # When one site withholds its metrics, too few may remain for another site's
+    # minimum, so this repeats until all remaining minimums are met.
     while least and max(least) > len(least):
         least.remove(max(least))
     return least
 
 
 class Masker:
-    """One site's masks, under a key that is never stored.
+    """Makes one site's masks, from a fresh secret key that exists only in memory.
 
     Args:
         key: The site's P-256 key, as PEM.
@@ -86,7 +93,8 @@ class Masker:
             included, or 0 if it gives none.
 
     Attributes:
-        offer: The public keys and terms that the other sites need from this one.
+        offer: The signed public keys and `min_givers` that the other sites need from
+            this one.
         gives_metrics: Whether the accepted offers meet `min_givers`.
     """
 
@@ -107,7 +115,7 @@ class Masker:
         return json.dumps(["diamond masks", self._run, site, *signed]).encode()
 
     def accept(self, offers: Any, num_sites: int) -> str:
-        """Derives the secrets, and returns the code for the caller to check.
+        """Derives a secret with each other site, and returns the code of all keys.
 
         Raises:
             PolicyError: Unless each site has signed its offer with a key of its own.
@@ -166,12 +174,14 @@ class Masker:
         """Returns masked arrays, followed by their masked tag.
 
         The masks cancel only among sites with the same `context` and count of calls.
-        Unsigned arrays wrap around, and `int32` arrays hold limbs in their last dim.
+        Unsigned arrays are masked modulo their range. An `int32` array holds wide
+        integers, each split along the last dim into *limbs* of 24 bits.
         """
         assert self._shared
         self._count += 1
         self._info = digest(self._session, self._count, context)
-        # The tag depends on the numbers' signs, which only carried limbs show.
+        # The tag depends on each number's sign. The top limb shows the sign only once
+        # the overflow of the lower limbs has been carried into it.
         masked = [_carry(np.array(x)) for x in arrays]
         masked.append(self._make_tag(masked, adds_pad=self._site == 0))
         for peer, secret in self._shared.items():
@@ -181,12 +191,13 @@ class Masker:
                 noise = np.frombuffer(stream(x.nbytes), x.dtype.newbyteorder("<"))
                 noise = noise & LIMB_MASK if x.dtype == np.int32 else noise
                 combine(x, noise.reshape(x.shape), out=x)
-        # A limb that kept its overflow would reveal more than its 24 uniformly random
-        # bits.
+        # The low 24 bits of a masked limb are uniformly random, but its overflow
+        # depends on the secret value. The overflow is therefore carried away before
+        # sending.
         return [*map(_carry, masked)]
 
     def verify(self, totals: Sequence[Array]) -> list[Array]:
-        """Returns the totals of the latest `mask`, without that of the tags.
+        """Checks the totals of the arrays last given to `mask`, and strips their tag.
 
         Raises:
             PolicyError: Unless they are the true sums over all sites.
@@ -220,6 +231,8 @@ def _carry(x: Array) -> Array:
     """
     if x.dtype != np.int32:
         return x
-    if x.size == x.shape[-1]:  # For one number, NumPy's calls would take far longer.
+    # A single number is carried in plain Python, which is far faster than a NumPy call
+    # for each limb.
+    if x.size == x.shape[-1]:
         return np.array(carry(x.ravel().tolist()), np.int32).reshape(x.shape)
     return np.stack(carry(list(np.moveaxis(x, -1, 0))), axis=-1)

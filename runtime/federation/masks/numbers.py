@@ -1,4 +1,4 @@
-"""Encodes losses, metrics and moments as wide integers, which can be masked.
+"""Encodes losses, metrics and sums over columns as wide integers, for masking.
 
 Masks cancel only in exact arithmetic. A number is therefore rounded to a multiple of
 `UNIT`, and that integer is split into *limbs* of 24 bits. Each limb is stored in 32
@@ -15,13 +15,17 @@ from diamond.compiler.exchange.payloads.limbs import LIMB_BITS, LIMB_MASK, carry
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.failures import RunError
 
-# The range has room for the square of any fp32 value, and the unit is fine enough to
-# keep the square of a mean exact.
+# `LIMIT` has room for the square of any fp32 value, and `UNIT` is fine enough to keep
+# the square of a column's mean exact. Both squares are needed for a column's variance.
 NUM_LIMBS, UNIT, LIMIT = 24, Fraction(1, 2**256), 2**310
 
 
 def encode_numbers(values: Sequence[float | Fraction], subject: str) -> Array:
-    """Returns `int32[len(values), NUM_LIMBS]`, or raises `RunError` about `subject`."""
+    """Returns the limbs of `values`, as `int32[len(values), NUM_LIMBS]`.
+
+    If a value is too large or not finite, this raises `RunError`, whose text names the
+    value by `subject`, such as "the loss".
+    """
     if not all(-LIMIT < x < LIMIT for x in values):
         raise RunError(
             f"{subject} of this site is not finite, and was not sent: look for huge "
@@ -52,5 +56,5 @@ def split_limbs(integers: Sequence[int], num_limbs: int) -> Array:
 
 
 def join_limbs(limbs: Sequence[int]) -> int:
-    """Returns the number that limbs of any size stand for."""
+    """Returns the number that limbs stand for, even if they exceed 24 bits."""
     return sum(limb << (LIMB_BITS * index) for index, limb in enumerate(limbs))

@@ -1,10 +1,10 @@
 """Masks what a site sends, while it describes its data and while it trains.
 
 The masks of a message depend on all that the coordinator has told the site: the scheme,
-the other sites' descriptions, the batches, and the totals of all earlier sums. A
-running digest of the batches and totals is called the *transcript*. A coordinator that
-treats one site differently, to isolate its values, gets only noise, because that site's
-masks no longer cancel.
+the other sites' descriptions, the numbers of the batches to train on, and the totals of
+all earlier sums. A running digest of the batches and totals is called the *transcript*.
+A coordinator that treats one site differently, to isolate its values, gets only noise,
+because that site's masks no longer cancel.
 """
 
 import hashlib
@@ -50,11 +50,12 @@ from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
 from diamond.runtime.tables.sites import moments
 from diamond.runtime.tables.wildcards import select_columns
 
-# This is a plain sum, as it stands in `Contribute.ops`.
+# This is how a Contribute message describes an all-reduce that sums, the only
+# collective in which masks cancel.
 _SUM = ("all-reduce", False, ())
 _INTEGERS = ("int32", "uint8", "uint16", "uint32")
-# Each of these duties would reveal one site's state, or let a site go on from another
-# state than the rest.
+# These flags of an instruction are refused. Each would reveal one site's unmasked
+# state, or let a site go on from a different state than the other sites.
 _REFUSED_DUTIES = ("sends_replica", "sends_state", "receives_state", "catches_up")
 _TOO_FEW = "these metrics stay here: fewer sites give theirs than the policy's `sites`"
 
@@ -69,12 +70,14 @@ class SiteMasks:
         run: The coordinator's name for the run.
         run_dir: The site's run directory. It stores `file`, which has the transcripts
             and the agreed code of the sites' keys.
-        policies: The site's own policies. If one states the code in `roster`, the user
-            is not asked to confirm it.
+        policies: The site's own policies. A policy's setting `roster` may state the
+            code of the sites' keys, and the user is then not asked to confirm that
+            code.
         agree: Shows a text, and returns once the site has agreed to it.
         note: Receives messages for the user.
         told: A digest of all the answers about the sites' data.
-        seals: The sealed common key, once the sites have described their data.
+        seals: The key with which all sites verify totals, encrypted for each site. It
+            is set once the sites have described their data.
     """
 
     identity: Identity
@@ -91,14 +94,19 @@ class SiteMasks:
         self.file = read_masks(self.run_dir)
 
     def make_masker(self, holds_out: bool = False) -> Masker:
-        """Returns a masker with a new key, for a site that may have held-out rows."""
+        """Returns a masker with a new key.
+
+        `holds_out` says whether the site has held-out rows. If so, and if its policies
+        let metrics leave, it offers them for sums over at least as many sites as the
+        policies' setting `sites` demands.
+        """
         policies = [*filter(None, (*self.policies, self.scheme.policy))]
         least = max((policy.sites or 1 for policy in policies), default=1)
         least = least if holds_out and not keeps_evaluations(policies) else 0
         return Masker(self.identity.key, self.identity.site, self.run, least)
 
     def accept(self, masker: Masker, offers: Any) -> None:
-        """Gives a masker the sites' offers, and checks that their keys are the agreed.
+        """Gives a masker the sites' offers, and checks the keys against those agreed.
 
         The first time, the user is asked to confirm the keys' code, unless a policy
         states it. Later, any other code raises `PolicyError`.
@@ -129,8 +137,11 @@ class SiteMasks:
 class DescribingLink:
     """A `Link` through which a site describes its data under masks.
 
-    It removes the statistics from the site's scan and summary. Between the two, it asks
-    the questions of `totals.py`, by which the sites learn only the statistics' totals.
+    A site describes its data in a scan of its columns, and then in a summary of its
+    counts and shapes. This link removes the columns' moments (count, mean and variance)
+    from the scan, and any counts of events, such as deaths in a survival model, from
+    the summary. Between the two messages, it adds up the moments of all sites under
+    masks, so that everybody learns only their totals.
     """
 
     def __init__(self, link: Link, masks: SiteMasks) -> None:
@@ -152,7 +163,11 @@ class DescribingLink:
         self._link.send(replace(message, value=value))
 
     def receive(self) -> Message:
-        """Returns the answer, in which the first scan has the totals of all sites."""
+        """Returns the coordinator's answer.
+
+        In an answer with the scans of tables, the first scan is given the total moments
+        of all sites, and the others none. Merging the scans then yields the totals.
+        """
         answer = self._record(receive_answer(self._link))
         try:
             if self._is_table_scan():
@@ -199,7 +214,8 @@ class DescribingLink:
             raise PolicyError(f"this site {difference}")
         sums = moments.list_sums(own, layout)
         totals = self._add_up(sums)
-        # The coordinator cannot compare the sites' scales, so each does it for itself.
+        # The coordinator sees no site's moments, and so cannot notice a column in
+        # another unit. Each site therefore compares its own columns with the totals.
         unlike = dict(moments.find_unlike_columns(layout, sums, totals))
         accepted = select_columns(
             getattr(self._masks.scheme.data, "may_differ", ()), unlike
@@ -221,8 +237,9 @@ class DescribingLink:
         masks.seals = seals.reshape(-1, SEAL_WORDS)
         masker.unseal(masks.seals)
         arrays = masker.mask([encode_numbers(sums, "a moment")], masks.told)
-        # A site that returns finds its earlier offer in the answer. The totals are
-        # fixed by then, so it sends only zeros to get them.
+        # If the answer has an earlier offer of this site, the site has restarted since
+        # the totals were computed. The coordinator will just repeat them, so the site
+        # sends zeros.
         if offers[self._site] != masker.offer:
             arrays = [np.zeros_like(x) for x in arrays]
         total = self._ask_total(protocol.Moments, arrays).astype(np.int32)
@@ -248,7 +265,9 @@ class DescribingLink:
 class MaskedLink:
     """A `Link` for the rounds, through which no value of a site passes unmasked.
 
-    It lies below the `GuardedLink`, and so sees instructions before they are checked.
+    It is nearer to the connection than the `GuardedLink`, which checks instructions
+    against the scheme. It therefore gets unchecked instructions, and must not trust
+    them.
     """
 
     def __init__(
@@ -288,7 +307,8 @@ class MaskedLink:
                 message = rounds.Contribute(attempt, last, (*ops, _SUM), masked)
             case protocol.SiteDone(converged, replica, loss=float(loss)):
                 require(not replica, "this site's own parameters")
-                # Only the coordinator uses the totals of reports, so they need no tag.
+                # Only the coordinator uses the totals of losses and metrics. No site
+                # has to verify them, so the tag, the last array, is not sent.
                 masked = self._mask(message.kind, [encode_numbers([loss], "the loss")])
                 message = protocol.MaskedDone(converged, masked[:-1])
             case protocol.MetricSums(step, count, sums, bins):
@@ -315,7 +335,7 @@ class MaskedLink:
             results = self._masker.verify(message.arrays)
             self._awaits_results = False
             # The totals are integers, so their digests are equal even if the sites'
-            # devices differ.
+            # devices round floats differently.
             hashed = [hashlib.sha256(x.tobytes()).hexdigest() for x in results]
             self._transcript = digest(self._transcript, hashed)
             return rounds.Results(results)

@@ -1,13 +1,14 @@
-"""Computes tags that add up as the values do, by which the sites verify a total.
+"""Computes *tags*, secret checksums by which the sites verify a total.
 
 The tag of site i, whose values are x_ij, is:
 
     tag_i = sum_j r_j x_ij, plus a random pad at site 0
 
 The weights r and the pad come from a key that all sites have and the coordinator lacks.
-No true sum overflows, so the tag of the total is the total of the tags. To add d to a
-total unnoticed, the coordinator has to guess sum_j r_j d_j, with a chance of 2^-63. The
-pad is new for each message, and hides what a tag would reveal about r.
+The formula is linear and no honest sum overflows, so the tag of the total equals the
+total of the tags, which each site checks. To add d to a total unnoticed, the
+coordinator has to guess sum_j r_j d_j, and succeeds with a chance of 2^-63. The pad is
+new for each message, and hides what a tag would reveal about r.
 
 References: M. Wegman, L. Carter, New Hash Functions and Their Use in Authentication and
 Set Equality, 1981.
@@ -20,7 +21,8 @@ import numpy as np
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, join_limbs
 
-# The widest number times its weight must not wrap around.
+# A wide integer is stored as *limbs* of 24 bits. A tag has more limbs than any value,
+# so that a value times its weight does not wrap around.
 TAG_LIMBS = NUM_LIMBS + 8
 # This many products of a 16-bit and a 32-bit number add up exactly in 64 bits.
 CHUNK = 2**13
@@ -31,7 +33,8 @@ def draw_weights(stream: Stream) -> Array:
     """Returns four rows of random 16-bit weights, each as long as a chunk.
 
     `compute_tag` reduces each chunk to four weighted sums, and multiplies each of these
-    by a fresh 64-bit number.
+    by a fresh 64-bit number. These products form the weights r of the formula, without
+    a random number having to be drawn for every value.
     """
     return np.frombuffer(stream(8 * CHUNK), "<u2").reshape(4, CHUNK).astype(np.int64)
 

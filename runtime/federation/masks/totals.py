@@ -1,8 +1,12 @@
 """Checks and answers the questions of a masked run that precede its training.
 
-The coordinator passes the sites' public keys on as they are. It adds up the seals of
-the common key, and the masked moments from which tables are scaled. Both travel as
-32-bit words in hex digits. `DescribingLink` in `site.py` is the site's side.
+In a *question*, each site sends a value, and all get the same answer. A masked run has
+three such questions of its own. For `ROSTER`, the coordinator passes the sites' public
+keys on as they are. For `SEALS`, site 0 sends the key by which all sites verify totals,
+encrypted for each site, and the others send zeros. For `MOMENTS`, each site sends the
+masked counts, sums and sums of squares by which a table's columns are scaled. The
+values of the last two are 32-bit words in hex digits, and the answer is their sum.
+`DescribingLink` in `site.py` is the site's side.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,7 +40,9 @@ def check_value(
     """Raises `ValueError` for a site's value that cannot be used.
 
     Raises:
-        RestartError: If the others would mask their moments with a key that is gone.
+        RestartError: If a site returns with a new key after the keys were handed out,
+            but before the moments were summed. The other sites' masks for its former
+            key would never cancel.
     """
     if kind == ROSTER and not is_offer(value):
         raise ValueError("sent malformed keys")

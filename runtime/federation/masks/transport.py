@@ -44,13 +44,20 @@ class MaskedExpectations(RoundExpectations):
         return _move_to_array(super().expect_done(instruction), "loss", 1)
 
     def _trace(self, step: int, group: tuple[int, ...]) -> list[list[Contribution]]:
-        """Returns a step's batches of collectives, each with the sum of the tags."""
+        """Returns a step's batches of collectives, each with one more all-reduce.
+
+        That all-reduce sums the tags, the checksums by which the sites verify the
+        totals.
+        """
         tag = Contribution("all-reduce", np.zeros((1, TAG_LIMBS), np.int32))
         return [[*batch, tag] for batch in super()._trace(step, group)]
 
 
 def _move_to_array(plain: Expected, field: str, size: int) -> Expected:
-    """Returns `plain` with a first array of `size` numbers in place of a field."""
+    """Returns the masked form of the expected message `plain`.
+
+    That form lacks `field`, whose `size` numbers travel masked as the first array.
+    """
     fields = {name: x for name, x in plain.fields.items() if name != field}
     return Expected(plain.kind, fields, [("int32", (size, NUM_LIMBS)), *plain.layouts])
 
@@ -77,13 +84,21 @@ class MaskedTransport(SiteTransport):
         return max(steps, default=0), max(steps, default=0)
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
-        """Begins a new history, and forgets the reports that have the former masks."""
+        """Returns the members that can restore `step`, and forgets pending reports.
+
+        The sites use new masks whenever training resumes, so the masks of earlier
+        losses and metrics would never cancel.
+        """
         self._reports, self._dones, self._losses = {}, [], []
         self._warn_of_withheld_metrics()
         return super().find_holders(ready, step)
 
     def _warn_of_withheld_metrics(self) -> None:
-        """Warns if `keep` or `stop` cannot work, because no site gives its metrics."""
+        """Warns if no site gives its metrics although the scheme depends on them.
+
+        The setting `keep` needs them to choose the best checkpoint, and `stop` to end
+        training early.
+        """
         session = self._study.session
         offers = [m.guest.offer for m in self._members.values()]
         had_metrics = self._gets_metrics
@@ -92,7 +107,8 @@ class MaskedTransport(SiteTransport):
             return
         for name in ("keep", "stop"):
             is_set = getattr(session.scheme.train, name) is not None
-            # Without any held-out rows, the start has warned already.
+            # If no site has held-out rows, the user got a warning about that when the
+            # run was planned.
             if is_set and count_held_out(session.data):
                 warning = as_warning(
                     f"`{name}` has no effect, because fewer sites hold out "
@@ -106,7 +122,7 @@ class MaskedTransport(SiteTransport):
         return False
 
     def _instruct(self, member: int, site: _Member, message: Instruct) -> Instruct:
-        """Adds the keys of all sites to the first instruction of a history."""
+        """Adds all sites' keys to the instruction that starts or resumes a run."""
         message = super()._instruct(member, site, message)
         if not site.instruction.restores:
             return message
@@ -132,9 +148,9 @@ class MaskedTransport(SiteTransport):
             mean = float(total / len(self._dones))
             losses += [mean] * len(site.instruction.shard_ids)
             self._dones, self._losses = [], []
-        # The mean is known only after the last site. All messages of the round
-        # therefore share one list, which the `RoundCoordinator` reads once it has them
-        # all.
+        # The mean is known only once the last site has reported. The `Done` messages of
+        # all sites therefore share one list, which is filled in then. The
+        # `RoundCoordinator` does not read it before it has all those messages.
         self._deliveries.append((member, Done(losses, message.converged)))
 
     def _add_report(self, member: int, message: MaskedSums) -> None:

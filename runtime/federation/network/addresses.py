@@ -1,4 +1,4 @@
-"""Parses addresses of the form `HOST:PORT`, and finds the way to them.
+"""Parses addresses of the form `HOST:PORT`, and decides how to reach them.
 
 The coordinator learns here on which local addresses it can listen. A site learns
 whether the variables `https_proxy` and `no_proxy` send it through a proxy.
@@ -39,12 +39,12 @@ class Address(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it stands for every interface, and so names no machine."""
+        """Whether the host, such as `0.0.0.0`, means all interfaces and no machine."""
         return self.ip is not None and self.ip.is_unspecified
 
     @property
     def is_loopback(self) -> bool:
-        """Whether it names the machine that uses it."""
+        """Whether the host is the local machine, as with `localhost` or `127.0.0.1`."""
         return self.ip.is_loopback if self.ip else self.host == "localhost"
 
 
@@ -79,11 +79,12 @@ def name_this_host() -> str:
 def resolve_listen_address(address: Address) -> list[Address]:
     """Returns the free local IP addresses that `address` stands for.
 
-    gRPC is content if it can bind any one of them, and gives no reason if it cannot.
+    Each address is tried here first, because gRPC reports success if it can bind any
+    one of them, and gives no reason if it can bind none.
 
     Raises:
         PortInUseError: If the port is taken on any of them.
-        SetupError: If there is none.
+        SetupError: If this machine has no such address, or cannot listen on it.
     """
     prefix = f"cannot listen on {address}"
     advice = f"use an address of this machine, or `0.0.0.0:{address.port}` for all"
@@ -145,7 +146,10 @@ def find_proxy(target: Address) -> Proxy | None:
 
 
 def describe_route(target: Address) -> str:
-    """Says which way a site goes to `target`, and why if that may surprise."""
+    """Says whether a site reaches `target` directly or through a proxy.
+
+    If a proxy variable is set but not used, the text says why.
+    """
     if proxy := find_proxy(target):
         return f"through the proxy {proxy.address} (https_proxy)"
     proxies = urllib.request.getproxies_environment()

@@ -1,11 +1,15 @@
-"""The coordinator's keys and its list of sites, in `sites/` of the run directory.
+"""Keeps the coordinator's keys and list of sites, in `sites/` of the run directory.
 
     authority.key   the random seed of the run's two signing keys
     sites.json      the scheme's name, the default address, and for each site its name,
                     its certificate and the digests of its invitations
 
-`serve`, `invite` and `revoke` are separate processes. They change the list under a lock
-and replace it atomically, so nothing is cached and reading needs no lock.
+One signing key signs the certificates, and the other lets a new site pass the TLS
+handshake in order to enrol (see `certificates.py`).
+
+The commands `serve`, `invite` and `revoke` run as separate processes, and any of them
+may change the list, so it is never cached. They change it under a lock and replace the
+file atomically, so reading needs no lock.
 """
 
 import contextlib
@@ -62,7 +66,9 @@ class _Site:
     certificate: str = ""
     # This is when the latest invitation expires, in seconds since 1970, or 0 for never.
     expires: int = 0
-    use: str = "spent"  # the state of `used`; see `mark_invitation`
+    # This says whether the invitation in `used` is "held", "spent" or "returned", which
+    # `mark_invitation` explains.
+    use: str = "spent"
 
 
 @dataclass(slots=True)
@@ -106,8 +112,9 @@ class Authority:
             run_dir: The coordinator's run directory.
             name: The scheme's name.
             num_sites: How many sites the scheme has.
-            address: The default for invitations. This machine's name replaces a
-                wildcard, and `Hub` replaces port 0 with the one that it gets.
+            address: The `HOST:PORT` that invitations name by default. A wildcard host
+                such as `0.0.0.0` is replaced by this machine's name. Port 0 is replaced
+                later, by the port that the operating system assigns.
         """
         default = parse_address(address)
         if default.is_wildcard:
@@ -148,7 +155,7 @@ class Authority:
         return label_sites(self._folder.parent, site)
 
     def record_port(self, port: int) -> None:
-        """Completes a default address that left the choice of a port to the system."""
+        """Puts `port` into the default address of invitations, if that has port 0."""
         with self._editing() as listing:
             default = parse_address(listing.address)
             listing.address = str(default._replace(port=default.port or port))
@@ -191,9 +198,10 @@ class Authority:
     def mark_invitation(self, site: int, use: str) -> None:
         """Records what has become of the invitation that a site has enrolled with.
 
-        The invitation is "held" while only the site's key may use it. It is "spent" for
-        good once the site has agreed to the scheme. It is "returned" if the site fails
-        before that, and another key may then enrol with it.
+        The invitation is "held" from the enrolment on, and then works only with the key
+        that the site has enrolled. It is "spent" for good once the site has agreed to
+        the scheme. It is "returned" if the site fails before that, and another key may
+        then enrol with it.
         """
         with self._editing() as listing:
             if (entry := listing.sites.get(site)) and entry.use != "spent":
@@ -251,7 +259,11 @@ class Authority:
         }
 
     def make_server_credentials(self) -> tuple[bytes, bytes, bytes]:
-        """Returns a new key, its certificate, and the roots for clients, all as PEM."""
+        """Returns the coordinator's credentials for TLS, all as PEM.
+
+        They are a new key, its certificate, and the root certificates against which the
+        sites' certificates are verified.
+        """
         key = certificates.generate_key()
         pem = certificates.sign(COORDINATOR, key.public_key(), AUTHORITY, self._key)
         enrolment_key = certificates.derive_key(self._enrolment_seed)

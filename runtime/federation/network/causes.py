@@ -1,4 +1,4 @@
-"""Turns the status of a site's failed call into its cause and a way out.
+"""Turns the status of a site's failed gRPC call into an error with advice.
 
 gRPC reports every failure below HTTP/2 as `UNAVAILABLE`, so only the text tells them
 apart. A text that is not recognized is passed on.
@@ -93,7 +93,8 @@ def explain_failure(
         return UnreachableError(f"{coordinator} has too many callers; try again")
     if proxy:
         coordinator += f" through the proxy {proxy.address} (https_proxy)"
-        # The login cannot change, and repeating it may lock the account.
+        # The proxy has rejected the login. The site gives up, because a retry would
+        # send the same login, and repeated failures may lock the account.
         if "response code 407" in details:
             advice = _advise_on_login(address, proxy)
             return RefusedError(f"cannot reach {coordinator}: {advice}")

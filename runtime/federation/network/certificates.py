@@ -1,13 +1,15 @@
-"""Keys and X.509 certificates, on the curve P-256.
+"""Makes and reads keys and X.509 certificates, on the elliptic curve P-256.
 
 A run has two signing keys. The *authority* signs the coordinator's certificate and
 those of the sites, and its public half is the fingerprint in every invitation.
 
-The *enrolment key* exists because Python's gRPC server either demands a certificate of
-every client or asks none for one. Every invitation has its seed, and a new site signs
-its own public key with it. That passes the handshake and proves that the site holds its
-key, but admits nobody: names in certificates are never read, and a site is known only
-by the exact certificate that the authority has on its list.
+The *enrolment key* lets a new site connect before it has a certificate from the
+authority. It is needed because Python's gRPC server either demands a certificate of
+every client or asks none for one. Every invitation has the seed of the enrolment key,
+with which a new site signs a temporary certificate for its own public key. That
+certificate passes the TLS handshake and proves that the site holds its private key. It
+does not admit the site to the run, because names in certificates are never read, and a
+site is known only by the exact certificate that the authority has on its list.
 """
 
 import contextlib
@@ -32,7 +34,8 @@ AUTHORITY, ENROLMENT = "Diamond authority", "Diamond enrolment"
 COORDINATOR = "coordinator.diamond.invalid"
 _CURVE = ec.SECP256R1()
 _PEM = serialization.Encoding.PEM
-# No clock is wrong enough to leave this range. Revocation takes the place of expiry.
+# Certificates are valid for so long that a machine with a wrong clock accepts them too.
+# They never expire, and a site is shut out by revoking its certificate.
 _VALID_FROM = datetime.datetime(1960, 1, 1)
 _VALID_UNTIL = datetime.datetime(9999, 12, 31, 23, 59, 59)
 
@@ -66,7 +69,8 @@ def decode_key(pem: bytes) -> PrivateKey:
 def to_fingerprint(key: PublicKey) -> bytes:
     """Returns a public key in its compressed form of 33 bytes.
 
-    A digest would hardly be shorter, and a site could not build a root from it.
+    The fingerprint is the key itself and not a digest of it, because a site builds its
+    root certificate from the key (see `make_root`). A digest would hardly be shorter.
     """
     compressed = serialization.PublicFormat.CompressedPoint
     return key.public_bytes(serialization.Encoding.X962, compressed)
@@ -81,10 +85,12 @@ def read_public_key(certificate: bytes) -> PublicKey:
 
 
 def make_root(name: str, fingerprint: bytes) -> bytes:
-    """Returns a PEM certificate that makes TLS trust what a key signs as `name`.
+    """Returns a root certificate, as PEM, for the key `fingerprint` under `name`.
 
-    TLS takes only the name and the key from a root, and does not verify its signature.
-    So a site can make the root from an invitation, before it has asked anybody.
+    TLS then trusts the certificates that this key has signed. It takes only the name
+    and the key from a root, and does not verify the root's own signature, so a
+    throwaway key signs it here. A site can thus make the root from its invitation
+    alone, before it first connects.
 
     Raises:
         ValueError: If `fingerprint` is no key.

@@ -18,7 +18,7 @@ class RefusedError(SetupError):
 
 
 def clean_text(text: str) -> str:
-    r"""Returns a peer's text as one short line that cannot steer a terminal.
+    r"""Returns a peer's text as one short line that has no control characters.
 
     Example:
         >>> clean_text("was\n\x1b[2Jdropped")

@@ -9,7 +9,7 @@ _PACKAGES = {"grpc": "grpcio", "cryptography": "cryptography"}  # by their modul
 
 
 def require_extra() -> None:
-    """Raises `SetupError` unless the extra `sites` is installed."""
+    """Raises `SetupError` unless the optional dependencies for sites are there."""
     missing = [name for module, name in _PACKAGES.items() if not find_spec(module)]
     if missing:
         raise SetupError(

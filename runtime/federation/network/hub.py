@@ -33,7 +33,9 @@ from diamond.runtime.system.background import repeat_in_background
 CheckFn = Callable[[int, int, dict[str, Any], Layouts], None]
 
 REVOCATION_SECONDS = 1.0  # The list of sites is read again after this time.
-HANDSHAKE_SECONDS = 30  # A connection without a call is closed after this time too.
+# A connection is closed if its TLS handshake takes this long, or if it has no gRPC call
+# for this long.
+HANDSHAKE_SECONDS = 30
 SPARE_CALLS = 16
 
 
@@ -43,8 +45,8 @@ class Event(NamedTuple):
     Attributes:
         connection: A number that no other connection of this hub has.
         site: The index that the site's certificate stands for.
-        content: A message or, as the connection's last event, the reason for its
-            loss: a phrase to follow "site 2".
+        content: A message or, as the connection's last event, the reason for its loss.
+            A reason lacks a subject, so that "site 2" can be put before it.
     """
 
     connection: int
@@ -67,8 +69,8 @@ class Hub:
         authority: Decides who is admitted, also while the hub runs.
         listen: `HOST:PORT`. A wildcard stands for all addresses of IPv4 and IPv6.
         check: Called on a connection's own thread before a message's arrays are
-            allocated. It raises `ValueError`, with a phrase to follow "site 2", to
-            drop the site.
+            allocated. To drop the site, it raises `ValueError` with such a reason as
+            "sent `x` out of turn".
         timeout: Seconds of silence after which a connection is lost.
         note: Gets a line for the user about an enrolment or a refusal, on any thread.
 
@@ -90,7 +92,8 @@ class Hub:
     ) -> None:
         self._authority, self._check = authority, check
         self._timeout, self._note = timeout, note
-        # `SimpleQueue.get` waits for ever if a signal is handled after its timeout.
+        # A `SimpleQueue` is avoided, because its `get` can block for ever if a signal
+        # handler runs just as its timeout expires.
         self._inbox: queue.Queue[Event] = queue.Queue()
         self._lock = threading.Lock()
         # A connection stays here until `receive` has returned its loss.
@@ -103,7 +106,8 @@ class Hub:
             limits.ENROLMENTS_PER_SECOND, num_sites + SPARE_CALLS
         )
         self._refusal_notes = limits.RateLimit(per_second=0.1, burst=10)
-        # A call holds a thread, and a site has at most two: see `_admit`.
+        # Each call occupies a thread. A site has at most two calls: its current one,
+        # and its previous one, which may still be closing.
         max_calls = 2 * num_sites + SPARE_CALLS
         max_sockets = 2 * num_sites + limits.SPARE_SOCKETS
         self._pool = ThreadPoolExecutor(max_calls, "hub")
@@ -131,7 +135,8 @@ class Hub:
     def __enter__(self) -> Self:
         self._authority.record_port(self.port)
         self._server.start()
-        # A list that cannot be read admits nobody new, and drops nobody.
+        # Errors are ignored here. While the list of sites cannot be read, new
+        # connections are refused, but the connected sites stay.
         self._stack.enter_context(
             repeat_in_background(
                 self._drop_revoked, REVOCATION_SECONDS, ignore=SetupError
@@ -152,7 +157,8 @@ class Hub:
             for stream in streams:
                 stream.end(ClosedError())
             self._stack.close()
-            # The grace lets a site that was just dropped hear why.
+            # Waiting up to a second lets a site that was just dropped receive the
+            # reason.
             self._server.stop(grace=1.0).wait()
             self._pool.shutdown()
 
@@ -188,16 +194,19 @@ class Hub:
 
         Args:
             connection: The connection's number. Its next event is its loss.
-            reason: A phrase to follow "site 2". The site raises it as `RefusedError`.
+            reason: Why the site is dropped, as a phrase without a subject. It is sent
+                to the site, which raises `RefusedError` with it and does not dial
+                again.
         """
         if found := self._connections.get(connection):
             found.is_muted = True
             found.stream.end(RefusedError(reason))
 
     def hurry(self, connection: int, patience: float) -> None:
-        """Shortens a connection's timeout; see `Stream.hurry`.
+        """Asks a site for a heartbeat, and ends its connection early if none comes.
 
-        A site that is lost in this way dials again.
+        The site may be silent for at least `patience` seconds, or for the usual timeout
+        if that is shorter. A site that is lost in this way dials again.
         """
         if found := self._connections.get(connection):
             found.stream.hurry(patience)
@@ -229,7 +238,8 @@ class Hub:
         """Answers an invitation's secret with a certificate for the caller's key."""
         if not self._enrolments.allows():
             context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many enrolments")
-        # The secret is metadata, so that no caller can keep this thread waiting.
+        # The secret comes in the call's metadata, which has arrived already. If it came
+        # as a message, a caller could block this thread by never sending it.
         secret = dict(context.invocation_metadata()).get(rpc.SECRET_KEY, b"")
         with self._refusing(context):
             site, certificate = self._authority.enroll(secret, _authenticate(context))
@@ -283,7 +293,7 @@ class Hub:
     def _check_message(
         self, number: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
-        """Calls the owner's check, and makes any error a reason to drop the site."""
+        """Calls the hub's `check`, and makes any error a reason to drop the site."""
         try:
             self._check(number, site, header, layouts)
         except ValueError:
@@ -299,7 +309,7 @@ class Hub:
             self._inbox.put(Event(number, site, content))
 
     def _describe(self, ending: Exception) -> tuple[str, bool]:
-        """Returns the reason for a loss, and whether the site should stay away."""
+        """Returns the reason for a loss, and whether the site must not dial again."""
         match ending:
             case RefusedError() | ValueError():
                 return clean_text(str(ending)), True

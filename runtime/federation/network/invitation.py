@@ -58,7 +58,8 @@ def format_invitation(invitation: Invitation) -> str:
     data = invitation.fingerprint + invitation.enrolment_seed + invitation.secret
     data += f"{text}\n{invitation.site_name}".rstrip().encode()
     data += zlib.crc32(data).to_bytes(4)
-    # Version 1 is used where it suffices, because scripts look for `diamond1_`.
+    # Only an invitation with a site's name needs version 2. All others keep version 1,
+    # because users' scripts may search the output for `diamond1_`.
     version = 2 if invitation.site_name else 1
     return f"{PREFIX}{version}_" + base64.b32encode(data).decode().rstrip("=").lower()
 
@@ -67,10 +68,11 @@ def read_invitation(text: str) -> Invitation:
     """Reads the first invitation in a text, which an e-mail may have wrapped or quoted.
 
     Raises:
-        SetupError: If it is none, or is incomplete. The message does not repeat it.
+        SetupError: If the text has no complete invitation. The error does not quote the
+            text, which may contain the secret.
     """
     # An e-mail may add escapes of quoted-printable, line breaks of HTML, and initials
-    # that mark a quotation.
+    # that mark a quotation. All of these are removed first.
     noise = r"=[0-9A-F]{2}|<w?br ?/?>|^[ >]*[A-Z]{1,3}> "
     text = re.sub(noise, " ", html.unescape(text), flags=re.MULTILINE)
     parts = re.findall(r"\w+", text.lower())
@@ -85,7 +87,8 @@ def read_invitation(text: str) -> Invitation:
             "this invitation is from another version of Diamond: install the "
             "version that the coordinator has"
         )
-    # Only the checksum tells where the invitation ends and the e-mail goes on.
+    # Only the checksum tells where the invitation ends and the e-mail goes on, so the
+    # end of each word is tried in turn.
     body = joined[prefix.end() :][:MAX_LENGTH]
     for end in itertools.accumulate(map(len, parts), initial=-prefix.end()):
         with contextlib.suppress(ValueError, SetupError):

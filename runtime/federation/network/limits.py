@@ -3,14 +3,16 @@
 import threading
 import time
 
-# A peer that exceeds these three limits is slowed down by the flow control of its
-# stream.
+# When a peer reaches one of the next three limits, this end pauses reading from it, and
+# gRPC's flow control then makes the peer wait. "Unread" messages have arrived, but the
+# program has not taken them yet.
 MAX_UNREAD_MESSAGES = 64
-# All peers share these bytes. The message that crosses the limit is still read.
+# These bytes are divided equally among the peers. The message that crosses the limit is
+# still received whole, so a larger message gets through too.
 MAX_UNREAD_BYTES = 64 * 2**20
 MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
-# A site that exceeds this rate is told to try again. All sites may enrol at once,
-# though.
+# A site that exceeds this rate is told to try again. An initial burst is allowed, which
+# is large enough for all sites to enrol at once.
 ENROLMENTS_PER_SECOND = 2
 # The coordinator accepts two sockets for each site, and this many more. Others are
 # closed at once, so that strangers cannot use up the file descriptors that the run

@@ -7,11 +7,14 @@ of raw bytes. Their metadata has the protocol's version, and a refusal is the st
 
 import os
 
-# gRPC reads these once, as it is imported or first used.
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our errors name the cause.
+# gRPC reads these variables once, as it is imported or first used, so they are set
+# before the import.
+# gRPC's own log is off, since Diamond's errors name the cause of a failure.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 # The system's resolver finds the same hosts as other programs do.
 os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # No child uses a connection.
+# Support for `fork` is off, since no child process uses a gRPC connection.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import grpc as grpc
 
@@ -31,8 +34,10 @@ Options = list[tuple[str, int | str]]
 
 def list_options(timeout: float, num_peers: int = 1) -> Options:
     """Returns the settings of an end that gives up after `timeout` silent seconds."""
-    # `Stream` judges silence. gRPC's own timers, which take a ping stuck behind a large
-    # message for a dead link, only clean up after it.
+    # Diamond's `Stream` decides when a silent peer is lost. gRPC's own timers would
+    # mistake a ping that waits behind a large message for a dead link. They are
+    # therefore set well beyond the timeout, and only close sockets that `Stream` has
+    # given up.
     late_ms = min(round(1000 * (2 * timeout + 60)), 2**31 - 1)
     # gRPC buffers up to a window for each peer. To bound that memory, all peers
     # together get two full windows.
@@ -43,8 +48,9 @@ def list_options(timeout: float, num_peers: int = 1) -> Options:
         ("grpc.compression_enabled_algorithms_bitset", 1),
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", window),
-        # gRPC also makes this the coordinator's `TCP_USER_TIMEOUT`. A site's socket has
-        # none.
+        # At the coordinator, gRPC also uses this value as the socket's
+        # `TCP_USER_TIMEOUT`, after which the kernel drops a connection with
+        # unacknowledged data. It does not set that option at a site.
         ("grpc.keepalive_timeout_ms", late_ms),
         ("grpc.http2.ping_timeout_ms", late_ms),
         ("grpc.http2.settings_timeout", late_ms),

@@ -35,7 +35,8 @@ class Identity:
     Attributes:
         site: The site's index. The coordinator ignores it, and goes by the certificate.
         address: The coordinator's address, as `HOST:PORT`.
-        root: The PEM certificate of the key that must have signed the coordinator's.
+        root: The root certificate, as PEM, against which the coordinator's certificate
+            is verified.
         certificate: The site's own certificate, as PEM.
         key: The site's private key, as PEM.
     """
@@ -51,8 +52,8 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
     """Returns the identity that an invitation gives, and keeps it below `directory`.
 
     Only the first successful call needs the network. With `renews`, a later call also
-    enrols again if it can reach the coordinator, since another key may have used the
-    invitation in the meantime.
+    enrols again if it can reach the coordinator. The invitation may have been used from
+    another directory in the meantime, which makes the stored certificate invalid.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -68,7 +69,8 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
     unusable = f"{directory / certificates.KEYS_FOLDER} cannot hold this site's key"
     with wrap_os_errors(unusable):
         folder = certificates.make_keys_folder(directory)
-        # The key is saved before it is shown, so that a crash cannot lose it.
+        # The key is saved before the coordinator sees its public half. Otherwise a
+        # crash could leave the invitation tied to a key that no longer exists.
         key = _load_or_generate_key(folder / f"{stem}.key")
         path = folder / f"{stem}.crt"
         pem = path.exists() and files.read_regular(folder, path.name, MAX_PEM_BYTES)
@@ -164,13 +166,15 @@ class _Line:
             *rpc.list_options(timeout),
             ("grpc.ssl_target_name_override", certificates.COORDINATOR),
             ("grpc.use_local_subchannel_pool", 1),
-            # Retries would keep a copy of all that was sent.
+            # gRPC's retries are off, since they would keep a copy of all that was sent.
             ("grpc.enable_retries", 0),
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.enable_http_proxy", int(proxy is not None)),
         ]
         if proxy:
-            # gRPC would let this variable, or else `no_proxy`, overrule the choice.
+            # `find_proxy` has already chosen the proxy. gRPC would bypass it for hosts
+            # in `no_grpc_proxy`, or in `no_proxy` if the former is unset, so the former
+            # is set to be empty.
             os.environ["no_grpc_proxy"] = ""  # noqa: SIM112
             options.append(("grpc.http_proxy", f"http://{proxy.address}"))
         if proxy and proxy.authorization:
@@ -212,8 +216,8 @@ class Connection:
         identity: What `enroll` returns.
         timeout: Seconds of silence after which the connection is lost.
         check: Called on the connection's own thread before a message's arrays are
-            allocated. It raises `ValueError`, with a phrase to follow "the
-            coordinator", to end the connection.
+            allocated. To end the connection, it raises `ValueError` with a text that
+            lacks a subject. The user sees that text after the words "the coordinator".
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -230,8 +234,8 @@ class Connection:
         self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
         self._stream = stream = Stream(timeout, check, self._inbox.put)
         line = _Line(identity, timeout)
-        # A site never tells why its stream has ended, so the call may be aborted at
-        # once.
+        # The coordinator keeps an ended call open for a moment, to send the reason. A
+        # site sends no reason, so its call may be aborted as soon as the stream ends.
         stream.release()
         stream.start(line.call(rpc.STREAM, stream.write_frames()), line.close)
         try:

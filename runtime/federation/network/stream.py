@@ -1,14 +1,15 @@
-"""One end of a connection: messages in frames, heartbeats, and an orderly end.
+"""Runs one end of a connection: it frames messages, sends heartbeats, and closes.
 
 A frame is one gRPC message, and its first byte says what follows:
 
-    DATA   the next bytes of a message, which begins and ends with a frame
-    BEAT   how many DATA frames the sender has read, and its timeout in seconds, or 0
-           to ask for a BEAT at once
-    BYE    nothing; the other end has then read everything, and ends the call
+    DATA   the next bytes of a message; no frame has bytes of two messages
+    BEAT   a heartbeat, with the number of DATA frames that its sender has read, and
+           its sender's timeout in seconds; a timeout of 0 asks for a BEAT at once
+    BYE    no content; it is the last frame, and its receiver ends the call
 
-Any frame is a sign of life, and frames are small, so a large message on a slow link is
-no silence. Each end starts with a BEAT, and then beats as the other's timeout requires.
+Any frame shows that the peer is alive. Frames are small, so they keep arriving while a
+large message crosses a slow link, and the connection does not time out. Each end starts
+with a BEAT, and then beats often enough that the other end does not time out.
 """
 
 import collections
@@ -32,18 +33,22 @@ DATA, BEAT, BYE = b"D", b"H", b"B"
 BEAT_FIELDS = struct.Struct(">Qf")
 CHUNK_BYTES = 2**16  # A frame of this size takes a quarter of a second at 2 Mbit/s.
 MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
-# After an outage, TCP's backoff may keep a link silent for as long again. With this
-# many beats, a connection still survives an outage of a third of its timeout.
+# After a network outage, TCP may wait as long as the outage lasted before it sends
+# again. The silence is then twice the outage, plus the time between two beats. With
+# this many beats, a connection survives an outage of a third of its timeout.
 BEATS_PER_TIMEOUT = 10
 MIN_BEAT_SECONDS = 0.05
-# Each stream measures silence in ticks. They are rare, because the coordinator has a
-# ticking thread for every site.
+# Each stream measures silence by counting the ticks of a timer thread. The ticks are
+# far apart to save CPU time, because the coordinator has such a thread for every site.
 TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
-# A peer that is asked for a beat must answer within the timeout divided by this.
+# A peer that `hurry` asks for a beat gets at least the timeout divided by this to
+# answer.
 ANSWERS_PER_TIMEOUT = 15
-# The longest delay of an answer so far counts half after this many seconds.
+# A peer whose frames have been late before gets more time to answer. The longest delay
+# seen is halved over this many seconds, so that one bad moment is forgotten.
 DELAY_HALF_LIFE = 600.0
-# The call stays open this long, so that the peer can learn why its stream has ended.
+# The gRPC call stays open this long after the stream's end, so that the peer can learn
+# why its stream has ended.
 LAST_WORDS_SECONDS = 5.0
 
 
@@ -54,11 +59,14 @@ class ClosedError(Exception):
 class Stream:
     """Carries messages over a two-way gRPC call, for a site or for the coordinator.
 
-    The owner gives `write_frames()` to gRPC, and what gRPC receives to `start`.
+    The *owner* is the `Hub` or `Connection` that has made the stream. It passes
+    `write_frames()` to gRPC as the frames to send, and passes the frames that gRPC
+    receives to `start`.
 
     Args:
         timeout: Seconds of silence after which the stream ends with `TimeoutError`.
-        check: Sees a message before its arrays exist. What it raises ends the stream.
+        check: Is called with a message's header and the layouts of its arrays, before
+            the arrays are allocated. If it raises, the stream ends.
         deliver: Gets each message and, last, the exception that ended the stream. It
             must not block. The owner calls `mark_read` for each message that it takes.
         num_peers: How many streams share the owner's memory for unread messages.
@@ -87,7 +95,8 @@ class Stream:
         self._last_beat, self._must_ask = -math.inf, False
         # This is how long the present silence had lasted when a beat was asked for.
         self._asked_after = math.inf
-        # `hurry` sets this, and the next tick clears it.
+        # `hurry` sets this, and the next tick clears it, so each call of `hurry`
+        # applies to one tick only.
         self._patience: float | None = None
         self._num_written = self._num_confirmed = self._num_read = 0  # DATA frames
         self._frame_bytes = self._acknowledgement_bytes = 0
@@ -99,7 +108,11 @@ class Stream:
         return traffic.HANDSHAKE_BYTES + self._frame_bytes + self._acknowledgement_bytes
 
     def start(self, frames: Iterator[bytes], cancel: Callable[[], object]) -> None:
-        """Starts to read `frames`. `cancel` aborts the call, once it is `release`d."""
+        """Starts the threads that read `frames` and watch for silence.
+
+        `cancel` aborts the gRPC call. It is called after the stream has ended, as soon
+        as `release` allows it or `LAST_WORDS_SECONDS` have passed.
+        """
         self._threads = [
             threading.Thread(target=self._read, args=[frames], daemon=True),
             threading.Thread(target=self._watch, args=[cancel], daemon=True),
@@ -119,14 +132,17 @@ class Stream:
     def mark_read(self) -> None:
         """Notes that the owner has taken a message, which makes room for another."""
         with self._changed:
-            # Otherwise the reader is not waiting, and the writer would be woken for
-            # nothing.
+            # The reading thread waits only while too much is unread. At any other time,
+            # a notification would just wake the writing thread for nothing.
             if not self._may_read():
                 self._changed.notify_all()
             self._unread_sizes.popleft()
 
     def begin_close(self) -> None:
-        """Ends the stream once the peer has read what is queued, or stops reading."""
+        """Queues a BYE, so the stream ends once the peer has read all that is queued.
+
+        If the peer stops reading, the stream ends after the timeout.
+        """
         with self._changed:
             if not self._is_closing:
                 self._is_closing = True
@@ -147,7 +163,8 @@ class Stream:
         """Ends the stream at once, unless it has ended. What is queued is lost."""
         with self._changed:
             if self.ending is None:
-                # A traceback would keep the arrays of a half-read message alive.
+                # A traceback would keep the arrays of a half-read message in memory, so
+                # it is removed.
                 self.ending = ending.with_traceback(None)
                 self._outbox.clear()
                 self._deliver(ending)
@@ -158,7 +175,8 @@ class Stream:
         """Asks for a beat at the next tick, and times out early if one is overdue.
 
         Args:
-            patience: The seconds of silence that are tolerated in any case.
+            patience: The stream does not end early before this many seconds of silence,
+                even if the beat is overdue.
         """
         self._patience = patience
 
@@ -216,7 +234,8 @@ class Stream:
                 with self._changed:
                     if self.ending is not None:
                         return
-                    # Once the stream is closing, nobody is left to read a message.
+                    # Once the stream is closing, the owner takes no more messages, so
+                    # they are discarded.
                     if not self._is_closing:
                         self._unread_sizes.append(size)
                         self._deliver(message)
@@ -235,7 +254,10 @@ class Stream:
         return not is_full or self._is_closing or self.ending is not None
 
     def _read_chunks(self, frames: Iterator[bytes]) -> Iterator[memoryview]:
-        """Yields the contents of DATA frames, acts on the others, and never returns."""
+        """Yields the contents of DATA frames, and handles the other frames.
+
+        The end of the stream is always signalled by an exception.
+        """
         rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
         while self.ending is None:
             self._silent_seconds, self._is_listening = 0.0, True
@@ -274,8 +296,9 @@ class Stream:
             self._changed.notify_all()
 
     def _watch(self, cancel: Callable[[], object]) -> None:
-        """Ends a silent stream, and aborts the call in the end."""
-        # Counting ticks leaves out the time during which this process was suspended.
+        """Ends the stream if it falls silent, and aborts the call after any end."""
+        # Ticks are counted instead of reading a clock, so that time during which this
+        # process was suspended does not count as the peer's silence.
         tick = min(TICK_SECONDS, self._timeout / MIN_TICKS_PER_TIMEOUT)
         while not self._has_ended.wait(tick):
             self._count_tick(tick)
@@ -293,7 +316,9 @@ class Stream:
                 if self._asked_after == math.inf:
                     self._asked_after, self._must_ask = self._silent_seconds, True
                     self._changed.notify_all()
-                # On a very thin link, the answer waits behind a frame for seconds.
+                # On a very slow link, the answer may wait behind a DATA frame for
+                # seconds. The peer therefore gets at least twice the longest recent
+                # delay.
                 delay = max(limit / ANSWERS_PER_TIMEOUT, 2 * self._longest_delay)
                 limit = min(limit, max(patience, self._asked_after + delay))
         if self._silent_seconds >= limit or self._stalled_seconds >= self._timeout:

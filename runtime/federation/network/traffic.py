@@ -8,13 +8,13 @@ import math
 
 HANDSHAKE_BYTES = 3200  # Opening and closing TCP, TLS and HTTP/2 takes this many.
 _GRPC_PREFIX_BYTES = 5
-# Each pair has the bytes that a layer adds to a packet, and the most that a packet
-# holds.
+# Each pair describes one protocol layer: the bytes that it adds to each of its packets,
+# and the largest payload of such a packet.
 _HTTP2, _TLS, _TCP = (9, 16384), (22, 16284), (66, 1448)
 
 
 def estimate_frame_bytes(num_bytes: int) -> int:
-    """Returns what sending a frame of `num_bytes` costs.
+    """Returns the bytes that go on the network to send a frame of `num_bytes`.
 
     Example:
         >>> estimate_frame_bytes(2000)
@@ -27,6 +27,9 @@ def estimate_frame_bytes(num_bytes: int) -> int:
 
 
 def estimate_acknowledgement_bytes(num_bytes: int) -> int:
-    """Returns what receiving a frame costs: TCP acknowledges every second packet."""
+    """Returns the bytes that a frame's receiver sends, as TCP's acknowledgements.
+
+    TCP acknowledges every second packet.
+    """
     overhead, capacity = _TCP
     return overhead * math.ceil(num_bytes / (2 * capacity))

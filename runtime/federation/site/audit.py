@@ -5,8 +5,8 @@ The log has two kinds of line:
     agreed   who agreed and how, the run and scheme, the text, and the data's names
     sent     a message's kind, size and SHA-256, and its destination
 
-A line is written before its message leaves. If a crash has cut a line short, its
-message was thus never sent.
+A line is written before its message leaves. If the process has crashed in the middle of
+a line, that line's message was thus never sent.
 """
 
 import contextlib
@@ -22,8 +22,9 @@ from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 
 AUDIT_FILE = "audit.jsonl"
 AGREED, SENT = "agreed", "sent"
-# The lines of these kinds are synced to the disk, so that they outlast a power cut. The
-# others are not, since every round would wait for the disk.
+# The lines for these kinds of message are synced to the disk, so that they outlast a
+# power cut. The lines for other messages are not, since every round would then wait for
+# the disk.
 _DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.Model.kind, Saved.kind)
 
 
@@ -83,7 +84,8 @@ def summarize_audit(run_dir: Path) -> dict[str, Any]:
     if not path.is_file():
         raise SetupError(f"there is no {path}: name the run directory of a `join`")
     with wrap_os_errors(f"{path} cannot be read"), path.open("rb") as lines:
-        # The lines are counted first, since a running `join` may be adding more.
+        # The lines are counted first, since a running `join` may be adding more. Lines
+        # added later are then not mistaken for damaged ones.
         num_lines = sum(1 for _ in lines)
         for event in iter_events(run_dir, file_name=AUDIT_FILE):
             match event:

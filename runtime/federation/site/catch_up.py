@@ -1,10 +1,15 @@
 """Lets a returning site take the steps that it has missed, from their means alone.
 
 The *means* are the results of an exchange that all sites get alike. The site runs the
-same compiled steps as the others did, but without gradients, and takes the stored
-result in place of each collective. The state that sites have in common follows from
-those results alone, and so comes out the same in every bit. Nothing that the site
-computes on the way is sent. `coordinator/mean_log.py` is the coordinator's side.
+same compiled steps as the others did, but without gradients, and takes the result that
+the coordinator has stored in place of each collective. The state that sites have in
+common follows from those results alone, and so comes out the same in every bit. Nothing
+that the site computes on the way is sent. `coordinator/mean_log.py` is the
+coordinator's side.
+
+The means arrive in *laps*, each of which brings the site up to the latest exchange at
+that time. A *history* is a random name that is drawn whenever training starts or
+resumes, and tells apart two states of the same step.
 """
 
 from collections import deque
@@ -35,12 +40,16 @@ _MOMENTUM_FIELDS = {"mu", "trace"}  # Optax keeps momentum under these names.
 
 
 class IdleState:
-    """The state of a site that is in no round. It outlives a connection.
+    """Holds a site's training state while the site takes part in no round.
+
+    The state stays in memory when the connection breaks, so that the site can catch up
+    from it.
 
     Args:
         study: The planned run.
         models: The site's checkpoints.
-        batch: Any batch of the site, for the steps that cannot do without one.
+        batch: Any batch of the site's data. Some compiled steps need one as an argument
+            even while the site catches up.
         note: Receives messages for the user.
     """
 
@@ -56,9 +65,10 @@ class IdleState:
         self.hold(None)
 
     def hold(self, state: State | None, history: str = "") -> None:
-        """Keeps a state that all the exchanges before its step have reached."""
+        """Keeps a state, which must include the results of all earlier exchanges."""
         self._state, self._history = state, history
-        # This copy of the site's own optimizer is None until the first lap.
+        # The first lap copies the site's own optimizer state here, so that `take` can
+        # put it back after the missed steps.
         self._optimizer: dict[str, Array] | None = None
 
     def list_held(self) -> list[list[Any]]:
@@ -113,8 +123,9 @@ class IdleState:
         group, results = self._check(means, end), deque(means.arrays)
 
         def answer(is_last: bool, sent: Sequence[Contribution]) -> list[Array]:
-            # A result that is meant for a single site affects only that site's
-            # residuals, so the site's own operand can stand in for it.
+            # The coordinator stores only the results that all sites get alike. Any
+            # other result affects only its receiver's residuals of compression, and not
+            # the common state, so the site's own operand can stand in for it.
             return [
                 results.popleft().reshape(x.shape) if c.kind in SHARED_KINDS else x
                 for c, x in zip(sent, loop_back(len(group), is_last, sent), strict=True)
@@ -154,7 +165,8 @@ class IdleState:
 class CatchUpLink:
     """A site's `Link`, which applies the laps of means that follow SiteReady.
 
-    A lap at any other time is passed on, and the `GuardedLink` above then refuses it.
+    A lap at any other time is passed on to the `GuardedLink`, which refuses it as
+    unexpected.
     """
 
     def __init__(self, link: Link, idle: IdleState, num_steps: int) -> None:
@@ -162,7 +174,7 @@ class CatchUpLink:
         self._ready: Message | None = None
 
     def send(self, message: Message) -> None:
-        """Forwards a message, and names any state in memory if it is SiteReady."""
+        """Forwards a message. SiteReady is amended to name any state held in memory."""
         if isinstance(message, SiteReady):
             self._ready = message
             message = replace(message, held=self._idle.list_held())

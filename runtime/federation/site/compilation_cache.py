@@ -1,7 +1,7 @@
 """Keeps a site's compiled steps, so that a restarted site need not compile again.
 
 The other sites may be waiting for it, and compiling can take minutes. The steps go into
-JAX's persistent cache, in a folder of the user's that belongs to this run.
+JAX's persistent cache, in a folder for this run within the user's cache directory.
 """
 
 import contextlib
@@ -21,7 +21,8 @@ from diamond.runtime.storage.files import find_cache_directory
 def keep_compiled(run_dir: Path) -> Iterator[None]:
     """Turns JAX's persistent cache on, and removes it if the block ends without error.
 
-    A cache that the user has chosen is left alone.
+    If the user has already set JAX's cache directory, that cache is used and never
+    removed.
     """
     chosen = jax.config.values["jax_compilation_cache_dir"]
     if chosen or not (folder := _make_folder(run_dir)):
@@ -29,7 +30,8 @@ def keep_compiled(run_dir: Path) -> Iterator[None]:
         return
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
     compilation_cache.set_cache_dir(str(folder))
-    # A kill or a full disk can cut an entry short. JAX then compiles that step again.
+    # A kill or a full disk can cut an entry short. JAX then compiles that step again,
+    # so its warning is hidden.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation")
     yield
     shutil.rmtree(folder, ignore_errors=True)
@@ -37,11 +39,13 @@ def keep_compiled(run_dir: Path) -> Iterator[None]:
 
 def _make_folder(run_dir: Path) -> Path | None:
     """Creates the cache's folder for a run, or returns None if that is impossible."""
-    # The entries are machine code. They must not lie in a run directory, which may have
-    # come from somebody else.
+    # The entries are machine code, which JAX would execute. They are not kept in the
+    # run directory, because that may have been copied from somebody who is not trusted.
     name = hashlib.sha256(bytes(run_dir.resolve())).hexdigest()[:16]
     folder = find_cache_directory() / "compiled" / name
-    if not folder.is_absolute():  # The account of a service may have no home directory.
+    # A service's account may have no home directory. The path is then relative, and no
+    # cache is kept.
+    if not folder.is_absolute():
         return None
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,9 +1,10 @@
 """Compares what is about to leave a site with what its user has agreed to.
 
-The names of columns, categories and classes leave a site with its scan. The text that
-the user reads shortens long lists of them, and has none if the site cannot plan alone.
-The names are therefore taken from the very scan that would carry them, and a new name
-asks for consent again.
+The names of columns, categories and classes leave a site in its *scan*, the description
+of its files that it sends before training. The text to which the user agrees is no full
+record of these names: it shortens long lists, and lists none if the site cannot plan
+the run from its own data alone. The names are therefore taken from the scan itself, and
+the user is asked again whenever a new name appears.
 """
 
 from collections.abc import Mapping
@@ -16,7 +17,11 @@ Names = dict[str, list[str]]
 
 
 class Earlier(NamedTuple):
-    """A site's latest consent: whether it covers a request, and how it was given."""
+    """Describes a site's latest consent.
+
+    `covers` says whether it includes all that is now asked for, so that the user need
+    not agree again. `how` is the way of agreeing that the audit log has recorded.
+    """
 
     covers: bool
     how: str | None = None
@@ -25,14 +30,15 @@ class Earlier(NamedTuple):
 def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
     """Returns the names that would leave with a scan.
 
-    Without a scan, these are the names in the preprocessing that goes with the model.
+    If the site sends no scan, the names come from `preprocessing`, which leaves with
+    the final model.
     """
     if scan is None and "layout" in preprocessing:
         scan = preprocessing["layout"], preprocessing["survey"]
     names = {"classes": preprocessing.get("classes") or ()}
     match scan:
-        # This is the scan of a source other than a table; see
-        # `data/sites/encodings.py`.
+        # The scan of data other than a table, such as images or text, is
+        # `[digests, class names]`.
         case [[str(), *_], classes]:
             names["classes"] = classes
         case [layout, stats, *_]:
@@ -57,7 +63,8 @@ def describe_names(text: str, names: Names) -> str:
 def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
     """Returns a paragraph with the lines and names that an earlier consent lacks."""
     known_lines = consent.get("text", "").splitlines()
-    # The first line has the coordinator's address, which may change.
+    # The first line has the coordinator's address, which may change without new
+    # consent, so it is skipped.
     lines = [x.strip() for x in text.splitlines()[1:] if x not in known_lines]
     known = consent.get("names", {})
     new = {

@@ -1,8 +1,9 @@
-"""Gives the member at a site its data, its checkpoints and its evaluations.
+"""Gives a site's training loop its data, its checkpoints and its evaluations.
 
-Under the `actors` engine, one member saves and evaluates on behalf of all. Sites share
-no files, so each saves on its own disk and evaluates its own held-out rows. Only the
-sums of the metrics go to the coordinator.
+That loop is the one that a member of the actor engine runs. In that engine, one member
+saves and evaluates on behalf of all. Sites share no files, so each saves on its own
+disk and evaluates its own held-out rows. Only the sums of the metrics go to the
+coordinator.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -34,7 +35,7 @@ from diamond.runtime.training.metrics import Metrics, format_metrics
 
 
 class SiteDuties:
-    """The `Duties` of one site; see `actors/rounds/duties.py`.
+    """Reads, saves and evaluates for one site, as the protocol `Duties` requires.
 
     Args:
         study: The planned run.
@@ -46,9 +47,11 @@ class SiteDuties:
             not leave the site.
 
     Attributes:
-        get_history: Returns the history of the latest instruction. The caller sets it.
+        get_history: Returns the coordinator's name for the latest start of training,
+            which is stored in each checkpoint. The caller sets this attribute.
         idle: The site's state while it is in no round.
-        trial_batch: A batch for steps whose result is not used.
+        trial_batch: A batch for compiling the steps and for catching up, where its
+            values do not matter.
     """
 
     get_history: Callable[[], str]
@@ -66,13 +69,15 @@ class SiteDuties:
         self._program, self._progress = study.island.program, progress
         self._batches, self._keep_metrics = batches, keep_metrics
         shapes = self._program.executables.batch
-        # Under privacy, drawing a real batch would count against the privacy budget.
+        # Under privacy, drawing a real batch would count against the privacy budget, so
+        # the trial batch is all zeros.
         is_secret = study.session.scheme.train.privacy is not None
         self.trial_batch = make_zeros(shapes) if is_secret else self.read_shard(0)
         self.idle = IdleState(study, models, self.trial_batch, progress.note)
         self._measure = make_site_measure(self._program, study.binned)
-        # If the policy forbids these counts, the site fails now and not at its first
-        # evaluation.
+        # For `auroc`, the site sends counts of each class, which its policy forbids if
+        # a class has too few examples. This call checks that now, so that the site does
+        # not fail only at its first evaluation.
         if study.binned:
             examples, rows = self._read_held_out()
             study.binned.mark_targets(examples["y"][rows])
@@ -89,15 +94,15 @@ class SiteDuties:
         return self._batches.batch_at(step, rows)
 
     def put_back(self, count: int) -> None:
-        """Takes back the private batches that an interrupted round has not used.
+        """Takes back the last `count` batches, which an interrupted round has not used.
 
-        They then do not count against the privacy budget.
+        Under differential privacy, they then do not count against the privacy budget.
         """
         if count and (rationed := find_rationed(self._batches)):
             rationed.put_back(count)
 
     def close(self) -> None:
-        """Frees the draws that the privacy budget has reserved for later rounds."""
+        """Frees the privacy budget that was reserved in advance for later batches."""
         if rationed := find_rationed(self._batches):
             rationed.put_back(0)
 
@@ -128,7 +133,8 @@ class SiteDuties:
         state = replace_arrays(state, common)
         plan, step = self._study.session.plan, int(state.step)
         # Exchanges among the site's own devices measure progress from an anchor, a copy
-        # of the parameters that were just replaced. They have to start afresh.
+        # of the parameters that were just replaced. They are therefore restarted, with
+        # the new parameters as their anchor.
         inner = frozenset(
             exchange.name
             for exchange in plan.exchanges
@@ -150,7 +156,11 @@ class SiteDuties:
         if mean:
             model = import_replica(state, mean, self._program.executables.frozen)
         if instruction.saves:
-            # The site's own replica resumes exactly, but only the mean can be a result.
+            # `mean` is the average of the sites' replicas, if they differ. Training
+            # resumes exactly only from the site's own replica, but only the mean can be
+            # the run's result. The mean is therefore saved at the last step, and at any
+            # step if `keep` (the best checkpoint) or `stop` (early stopping) may choose
+            # it.
             may_be_result = (
                 step >= self._study.num_steps or scheme.train.keep or scheme.train.stop
             )

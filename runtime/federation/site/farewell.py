@@ -40,8 +40,8 @@ def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None
     inputs = np.frombuffer(encode_inputs(study), np.uint8)
     link.send(protocol.HasModel(inputs.size))
     if isinstance(link.receive(), protocol.SendModel):
-        # Only the exchanges have shaped this model, so it tells the coordinator nothing
-        # that it has not seen.
+        # This model is common to all sites, and follows from what they have already
+        # sent through the coordinator. Sending it therefore reveals nothing new.
         model = models.read_model(step)
         try:
             link.send(protocol.Model([*model, inputs]) if model else protocol.Decline())
@@ -53,11 +53,15 @@ def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None
 def check_room(
     study: Study, policies: Iterable[Policy], note: Callable[[str], None]
 ) -> None:
-    """Checks before the first step that the policies' `bytes` allow the last message.
+    """Checks before the first step that the site will be able to send the final model.
+
+    A policy's setting `bytes` limits what the site sends in the whole run.
 
     Raises:
-        InvalidSchemeError: If the preprocessing does not fit. The model alone draws a
-            warning, since a policy may mean to allow only compressed updates.
+        InvalidSchemeError: If the rounds and the preprocessing exceed the limit. If
+            only the model does not fit, the user gets a warning instead, since the
+            limit may be meant to allow only compressed updates, and another site can
+            send the model.
     """
     inputs, model = len(encode_inputs(study)), count_bytes(study.replica_layouts)
     total = study.estimate_sent_bytes() + inputs + model
@@ -91,7 +95,9 @@ def _select_inputs(study: Study) -> dict[str, Any]:
     if isinstance(data := session.scheme.data, Text) and data.tokenizer:
         digest = digest_tokenizer(session.inputs.get("tokenizer"))
         is_known = digest == study.known_tokenizer
-    else:  # The tokenizer of an imported model has come from the coordinator.
+    # The files of an imported model are the same as the coordinator's, so it has any
+    # tokenizer that is among them.
+    else:
         is_known = TOKENIZER in session.model_files
     if is_known:
         names.discard("tokenizer")
@@ -107,16 +113,18 @@ def read_tokenizer(scheme: Scheme, root: Path) -> str | None:
         return None
     base = get_folder(scheme.model) or scheme.train.pretrained
     for name in (scheme.data.tokenizer, *([f"{base}/{TOKENIZER}"] if base else [])):
-        # A coordinator needs no copy, since a site can send the tokenizer.
+        # A missing or unreadable file is no error, since a site can send the tokenizer
+        # at the end.
         with contextlib.suppress(DataError, OSError, UnicodeError):
             return find_file(root, name, allow_symlink=True).read_bytes().decode()
     return None
 
 
 def check_tokenizer(study: Study | None, digest: str | None) -> None:
-    """Raises `SetupError` if a coordinator has lost the tokenizer that `study` omits.
+    """Raises `SetupError` if the coordinator no longer has the tokenizer that it had.
 
-    The site would then have to send its own, which it has not agreed to.
+    The user agreed to the study when the site did not have to send its tokenizer. Now
+    it would have to, which that consent does not cover.
     """
     if study and study.known_tokenizer not in (None, digest):
         raise SetupError(

@@ -2,8 +2,8 @@
 
 The site's policy has approved the scheme, and nothing else. The site therefore refuses
 whatever the scheme does not call for: other examples, a shorter round, an extra
-evaluation, or a request for its replica or its state out of turn. Each of these could
-reveal more about its data than the agreed updates do.
+evaluation, or an unscheduled request for its parameters or its training state. Each of
+these could reveal more about its data than the agreed updates do.
 """
 
 from collections.abc import Sequence
@@ -61,7 +61,8 @@ class GuardedLink:
         policies: The site's policies, which `study` satisfies.
 
     Attributes:
-        history: The history that the latest instruction belongs to; see `record.py`.
+        history: The coordinator's random name for the latest start of training, as the
+            latest instruction gave it. The site stores it in its checkpoints.
     """
 
     def __init__(
@@ -88,7 +89,8 @@ class GuardedLink:
         if self._study.skips_batches:
             self._check_finite(message)
         match message:
-            case NonFinite():  # The text of an error stays at its site.
+            # The error's text could reveal data, so it stays at the site.
+            case NonFinite():
                 message = replace(message, reason=None)
             case Ready():
                 self._awaited, self._end, self._has_sent_replica = (Train,), None, False
@@ -96,13 +98,19 @@ class GuardedLink:
                 self._awaited = Results, Regroup
             case Done(losses, converged, replica):
                 self._awaited, self._has_sent_replica = (Train,), bool(replica)
-                # The loss of one step would tell of fewer examples than an update does.
+                # Only the round's mean loss leaves. The loss of a single step depends
+                # on fewer examples than the round's update, and so would reveal more
+                # about each.
                 loss = fmean(losses) if losses else None
                 message = protocol.SiteDone(converged, replica, loss=loss)
         self._link.send(message)
 
     def _check_finite(self, message: Message) -> None:
-        """Raises `NonFiniteError` for a message that would get the site dropped."""
+        """Raises `NonFiniteError` for a message with a NaN, infinity or huge number.
+
+        The coordinator would drop a site that sent it. The error makes the site ask for
+        a rollback instead.
+        """
         try:
             check_finite(message)
         except ValueError as error:
@@ -126,7 +134,8 @@ class GuardedLink:
             case AdoptState(arrays):
                 step = self._instruction.clock
                 is_whole = message.layouts == self._study.list_common_layouts(step)
-                # A state of another step would bring the next exchange forward.
+                # The first array is the state's step. With a false step, the site could
+                # be made to exchange early, after fewer examples than agreed.
                 is_current = is_whole and arrays[0] == step
                 require(is_current, "the adoption of a foreign state")
                 self._awaited = (Train,)
@@ -147,12 +156,13 @@ class GuardedLink:
         return instruction
 
     def _check_round(self, message: Train) -> None:
-        """Refuses a round that is not the next one of the scheme, with its duties."""
+        """Refuses a round that is not the scheme's next, or that asks for too much."""
         study, given = self._study, self._read(message)
         step = given.clock
         has_state = self._end is not None and AdoptState not in self._awaited
         require(
-            # A run that is made longer resumes where it ended.
+            # A restored checkpoint may lie between two exchanges, because a finished
+            # run that is given more steps resumes where it ended.
             given.step == step and (study.is_round_end(step) or given.restores),
             f"a round that begins between two exchanges, at step {step:,}",
         )
@@ -166,12 +176,14 @@ class GuardedLink:
             require(self._end is None, "a checkpoint without a rollback")
         else:
             require(has_state and step == self._end, f"a jump to step {step:,}")
-        # A round has to have its full length. Without training in between, a site could
-        # be made to report on a state that the coordinator has given it.
+        # A round has to have its full length. With a shorter or empty round, the
+        # coordinator could hand the site a crafted state, and have it evaluate or send
+        # that state with little or no training in between.
         end = step if given.ends_run else study.find_round_end(step)
         batches: Sequence[int] = range(step, end)
-        # Later batches replace the skipped ones, so the site only requires that none
-        # comes twice in a round.
+        # If the scheme skips batches that gave a NaN or an infinity, later batches
+        # replace them. The site cannot predict which, so it only requires the right
+        # number of distinct batches, in ascending order.
         if study.skips_batches:
             asked = sorted({shard // study.num_sites for shard in given.shard_ids})
             batches = asked if len(asked) == len(batches) else batches
@@ -199,7 +211,8 @@ class GuardedLink:
             require(is_mean and self._has_sent_replica, "the use of a foreign model")
         self._instruction, self._end = given, end
         self._has_sent_replica = False
-        # If the sender of a state is lost, a new instruction comes in its place.
+        # A site that waits for another site's state may get a new instruction instead,
+        # if that other site is lost.
         self._awaited = (AdoptState, Train) if given.receives_state else (Train,)
 
     def _check_regroup(self, message: Regroup) -> None:
@@ -207,7 +220,8 @@ class GuardedLink:
         study, given = self._study, self._read(message)
         assert self._end is not None
         end = given.clock + 1
-        # A late site contributes to a later exchange.
+        # Under a quorum, the others may have gone on without this site, which then
+        # contributes to a later exchange.
         is_later = self._has_quorum and self._end < end <= study.num_steps
         require(
             not given.ends_run

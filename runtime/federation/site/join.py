@@ -1,10 +1,12 @@
 """Runs `diamondc join`, by which one site takes part in a served run.
 
 The site dials the coordinator, and dials again whenever the connection breaks. It
-agrees to the scheme and compiles its steps only once, since both outlive a connection.
-Every message passes these links, from the member outwards:
+agrees to the scheme and compiles its steps only once, and does not repeat either on a
+new connection. Every message passes through these links, from the *member*, the site's
+training loop, out to the connection. `MaskedLink` is there only in a run with masked
+sums.
 
-    ProgressLink -> GuardedLink -> CatchUpLink -> any MaskedLink -> PiecewiseLink
+    ProgressLink -> GuardedLink -> CatchUpLink -> MaskedLink -> PiecewiseLink
     -> LeavingLink -> MeteredLink
 """
 
@@ -75,9 +77,9 @@ from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
 
 REDIAL_SECONDS = 2.0  # the first pause before the site dials again
-# Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first.
-# That is short enough to meet a restarted coordinator, which waits a minute for its
-# sites.
+# Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first. The
+# longest pause is thus well within the minute for which a restarted coordinator waits
+# for its sites.
 BACKOFF, MAX_BACKOFF, JITTER = 1.6, 10.0, 0.2
 
 
@@ -96,7 +98,8 @@ class JoinOptions:
         plugins: The digest of each plugin, from `digest_plugins`.
         timeout: Seconds of silence after which the site dials again.
         who: The person or account that agrees, for the log.
-        descriptions: The site's own description of its table, if there is one.
+        descriptions: The site's own file that says how to read its table, if there is
+            one.
     """
 
     root: Path
@@ -139,7 +142,9 @@ def join_study(
             site_file.bytes += read_site_file(former).bytes
             site_file.write(run.path)
         try:
-            # Until the site agrees, another folder may take the invitation over.
+            # Until the site has agreed to the scheme, its invitation may be used from
+            # another run directory, which voids this one's certificate. The site
+            # therefore enrols again on each start until then.
             identity = enroll(invitation, run.path, renews=not site_file.accepted)
         except ConnectionError as error:
             raise SetupError(str(error)) from error
@@ -166,7 +171,8 @@ class _Site:
         self.meter = Meter(self._file, run.path)
         self.meter.policies = options.policies
         stack.callback(self.meter.close)
-        # The enrolment had a connection of its own, which no link has counted.
+        # The enrolment used a separate connection, whose bytes nothing has counted, so
+        # an estimate is added here.
         if not self._file.accepted:
             self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
         self._audit = AuditLog(run.path, identity.address, stack)
@@ -214,7 +220,9 @@ class _Site:
                 except ConnectionError:
                     raise
                 except BaseException as error:
-                    # The quota may be used up, or the audit log unwritable.
+                    # Sending fails if the policy's bytes are used up or the audit log
+                    # cannot be written. The site then exits without telling the
+                    # coordinator why.
                     with contextlib.suppress(RunError):
                         link.send(protocol.Fail(protocol.classify_failure(error)))
                     raise
@@ -258,7 +266,8 @@ class _Site:
         del member  # This frees the member's state on the device.
         self._progress.stop()
         result = farewell.obtain_model(link, finish, study, self._models)
-        # `predict` and `export` choose the best checkpoint by these.
+        # The evaluations of the whole run go into the site's own log, because `predict`
+        # and `export` choose the best checkpoint by them.
         for step, metrics in result["evaluations"]:
             self._log.write_evaluation(step, metrics)
         self._file.result = result
@@ -273,7 +282,9 @@ class _Site:
             raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
         protocol.check_plugins(offer.plugins, self._options.plugins)
         self._listing = model_transfer.parse_listing(offer.model)
-        # Consent covers the files, whether or not the coordinator has marked its text.
+        # The site itself appends the digest of an imported model's files to the
+        # scheme's text. Consent to the text then covers the files, even if the
+        # coordinator has left the digest out.
         text = model_transfer.mark_scheme(offer.text, self._listing)
         self._may_fetch &= text == self._text
         self._tokenizer = offer.tokenizer
@@ -292,7 +303,8 @@ class _Site:
     def _obtain_files(self, link: Link, scheme: Scheme) -> None:
         """Fetches an imported model that the site lacks, once the user has agreed.
 
-        No data has been opened at this point.
+        The site has opened none of its data at this point, so the text that the user
+        agrees to has no exact sizes yet.
         """
         root, listing, site = self._options.root, self._listing, self._identity.site
         folder, policies = get_folder(scheme.model), (*self.meter.policies.values(),)
@@ -387,8 +399,9 @@ class _Site:
             warm_up_island(study.island, self._duties.trial_batch)
         if not saved_step:
             self._duties.show_start()
-        # The largest message gathers indices and values from every site. This bound is
-        # generous, since it only protects the site's memory.
+        # This limits the size of incoming messages. The largest is a sparse exchange,
+        # which gathers indices and values from every site. The bound can be generous,
+        # since it only keeps a coordinator from exhausting the site's memory.
         shapes = study.session.data.example_shapes().values()
         batch = [(x.dtype.name, x.shape) for x in shapes]
         own_bytes = count_bytes([*study.list_common_layouts(0), *batch])

@@ -1,9 +1,9 @@
-"""Lets a site of a private run stop without costing the other sites any steps.
+"""Lets a site stop a differentially private run without wasting privacy budget.
 
-If a study cannot go on without a site, as under masks, its loss sends all sites back to
-their last checkpoint. Every step that they repeat counts against their privacy budgets.
-A site that gets a stop signal therefore finishes its round, and sends Leave. The
-coordinator then has all sites save, and waits until they are back.
+Some runs need every site, such as those with masked sums. Losing a site then sends all
+sites back to their last checkpoint. Every step that they repeat counts against their
+privacy budgets. A site that gets a stop signal therefore finishes its round, and sends
+Leave. The coordinator then has all sites save, and waits until they are back.
 """
 
 import contextlib
@@ -40,7 +40,8 @@ class LeavingLink:
     @contextlib.contextmanager
     def defer_signals(self, scheme: Scheme) -> Iterator[None]:
         """Puts stop signals off during the `with` block, and acts on one at its end."""
-        # Without masks, a majority of the sites goes on, and repeats nothing.
+        # With three or more sites and no masks, the others normally go on without this
+        # site and repeat nothing, so the signal need not be put off.
         needs_all = is_masked(scheme) or scheme.mesh[0].size <= 2
         may_handle = threading.current_thread() is threading.main_thread()
         with contextlib.ExitStack() as stack:
@@ -72,9 +73,9 @@ class LeavingLink:
 
     def send(self, message: Message) -> None:
         """Forwards a message, after a Leave if it ends the site's last round."""
-        if isinstance(
-            message, Ready
-        ):  # After a rollback, there is nothing left to save.
+        # A site sends Ready after a rollback. Nothing is then left to save, so a stop
+        # that was put off takes place at once.
+        if isinstance(message, Ready):
             self._is_training = False
             self._stop_if_asked()
         elif isinstance(message, SiteDone | MaskedDone) and self._stop:

@@ -18,7 +18,8 @@ from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.policy.daily_limit import charge_bytes
 
-# Recording this share of the total in advance keeps the number of writes logarithmic.
+# The count on disk is kept ahead of the true total by this share. The file then has to
+# be written only when the total has grown by that share, and not for every message.
 ADVANCE = 0.02
 
 
@@ -60,7 +61,7 @@ class Meter:
         self._file.write(self._run_dir)
 
     def _record(self, total: int) -> None:
-        """Charges the policies' ledgers and stores `total`, or raises `QuotaError`."""
+        """Stores `total` and updates the daily counts, or raises `QuotaError`."""
         recorded = self._file.bytes
         if refusal := charge_bytes(self.policies, self.num_bytes, recorded, total):
             raise QuotaError(refusal)

@@ -1,7 +1,9 @@
-"""Shows and logs a site's own training, by watching the messages of its member.
+"""Shows and logs a site's own training, by watching its training loop's messages.
 
-The start of a round tells the step, and its end tells the losses. This link lies above
-the guard, so it sees only checked instructions, and the loss of every single step.
+The instruction that starts a round has the step, and the message that ends it has the
+losses. This link lies between the training loop and the `GuardedLink`. Incoming
+instructions have thus been checked against the scheme already. Outgoing messages still
+have the loss of every step, which the `GuardedLink` then reduces to one mean.
 """
 
 import time
@@ -46,7 +48,10 @@ class ProgressLink:
             self._progress.note("ready; waiting for the next round")
         elif isinstance(message, Done) and self._step is not None:
             self._report(self._step, message.losses)
-            if message.converged is not None:  # Such a model has rounds of one step.
+            # Only a model that learns by sums reports whether it has converged. Each of
+            # its rounds is one step, so after this round `self._step + 1` steps are
+            # done.
+            if message.converged is not None:
                 self._report_pass(self._step + 1, message.converged)
 
     def _report_pass(self, step: int, is_done: bool) -> None:
@@ -72,7 +77,9 @@ class ProgressLink:
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self._log.write(record)
             self._losses, self._window_start = [], now
-        elif has_loss and len(self._losses) == step:  # No mean has been shown yet.
+        # Until the first mean is due, the loss of each step is shown, so that the user
+        # sees progress early.
+        elif has_loss and len(self._losses) == step:
             for number, loss in enumerate(losses, start + 1):
                 self._progress.report_loss(number, loss)
 

@@ -1,7 +1,8 @@
-"""Checks a site's data, description and policy as `join` does, with no coordinator.
+"""Checks a site's data and policy as `join` does, but without a coordinator.
 
 A site can thus find its mistakes, and read what would leave it, before the study
-begins. The run is planned as if all sites had this site's data, and nothing is sent.
+begins. The run is planned as if all sites had this site's data, and nothing is sent. If
+the site has a file that describes how to read its table, that file is checked too.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,7 +29,10 @@ def rehearse_site(
     note: LogFn,
     descriptions: Descriptions | None = None,
 ) -> str:
-    """Returns what `join` would show in this directory, or raises what it would."""
+    """Returns the text that `join` would show in the current directory.
+
+    If `join` would refuse the data or the scheme, this raises the same error.
+    """
     check_site_scheme(scheme)
     if site >= (num_sites := scheme.mesh[0].size):
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
@@ -51,7 +55,9 @@ def rehearse_site(
     parts = (
         describe_study(scheme, site, "the scheme", (data, study), policies.values()),
         reading,
-        # Only the table is shown. The warnings after it would need a second site.
+        # The first output of `compare_sites` is the overview of the columns. The rest
+        # is left out, since it warns of differences between sites, and here there is
+        # only one site.
         *values[:1],
         "this site's data fits the scheme, and nothing was sent",
     )

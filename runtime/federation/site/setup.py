@@ -1,8 +1,10 @@
 """Opens a site's data for a served scheme, and agrees on statistics with the others.
 
 The site first plans a *preview* of the study, as if all sites had its data, so that its
-user can see what would leave. After consent, it sends its scan and its summary. With
-the answers, it scales its rows as all sites do, and plans the real study.
+user can see what would leave. After consent, it sends its *scan* (statistics of its
+columns, or names of its classes) and its *summary* (counts and shapes of its examples).
+The coordinator answers with those of all sites. From these, the site scales its columns
+as all sites do, and plans the real study.
 """
 
 import contextlib
@@ -49,8 +51,10 @@ class SiteSetup:
             scheme.
         note: Receives messages for the user.
         known_tokenizer: The digest of the coordinator's tokenizer, if it has one.
-        descriptions: The site's own description of its table, if there is one.
-        rules: The rules for reading data of the run format in which the run began.
+        descriptions: The site's own file that says how to read its table, if there is
+            one.
+        rules: How data is read. A run keeps the rules of the release with which it
+            began, so that an upgrade does not change its inputs.
     """
 
     scheme: Scheme
@@ -93,15 +97,17 @@ class SiteSetup:
             own = scan()
             show(self._preview(), own[self.site])
             scans = self._gather(link, protocol.Scan(own[self.site])).values
-            # The site's own scan is dropped in favour of the answer, since a site that
-            # comes late has to scale its rows as the others do.
+            # The site uses the scans in the answer, and discards its own. If it has
+            # come late, the answer lacks its statistics, and it must still scale its
+            # columns as the others do.
             own[self.site] = None
             return [scans] * self._num_sites
 
         data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
         summary = summaries.summarize(scheme, data, self.site)
         if not has_scan:
-            # An imported model may have classes that this site lacks.
+            # An imported model may have classes that this site lacks, so planning on
+            # this site's data alone may fail. `_preview` tolerates that failure.
             may_not_fit = get_folder(scheme.model)
             show(self._preview() if may_not_fit else (data, self._plan_alone(data)))
         mark = summaries.mark_data(data, salt) if has_private_files(scheme) else ""
@@ -114,13 +120,14 @@ class SiteSetup:
                 summaries.check_summary(value, scheme)
             except ValueError:
                 refuse("the use of malformed counts")
-        # All sites must plan with the counts of training rows from the start of the
-        # run. The count of held-out rows concerns this site alone, so it is the current
-        # one.
+        # All sites must plan with the same counts of training rows, so they use those
+        # from the start of the run. The count of held-out rows concerns this site
+        # alone, so it is replaced by the current count.
         gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
-        # The policy is checked again, since the common means and categories can group
-        # the rows otherwise than the preview did.
+        # The policy is checked again, since it forbids sums that single out a few rows.
+        # With the means and categories of all sites, a sum may cover other rows than in
+        # the preview.
         self._check(study)
         preflight(study.session, self.note, self._num_sites)
         return study, answer.has_changed
@@ -132,14 +139,19 @@ class SiteSetup:
         return data, study
 
     def _check(self, study: Study) -> None:
-        """Raises unless the policies allow the study's passes and its bytes."""
+        """Raises unless the policies allow the study and the bytes that it sends.
+
+        For a model that learns by sums, this also checks that no sum singles out a few
+        rows.
+        """
         limit_passes(study.session, self.root, self._list_policies())
         total = study.estimate_sent_bytes()
         check_run(study.session.scheme, self.policies.values(), total)
 
     def _list_policies(self) -> list[Policy]:
         # A site without a policy of its own gets the default one, so that a policy in
-        # the coordinator's scheme cannot lower the minimum of `rows`.
+        # the coordinator's scheme cannot lower `rows`, the fewest rows that a value
+        # sent by the site may be computed from.
         return [*self.policies.values(), *([] if self.has_own_policy else [Policy()])]
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
@@ -158,7 +170,8 @@ class SiteSetup:
 
     def _preview(self) -> Preview:
         """Returns the site's data and a study planned on it alone, if possible."""
-        # A site may have too few classes to make a model of its own.
+        # Planning alone can fail, for example if this site has only one class. There is
+        # then no preview.
         with contextlib.suppress(DataError):
             data = self._open_data(gather_locally, no_log)
             with contextlib.suppress(InvalidSchemeError):
