@@ -1,10 +1,12 @@
-"""Defines a run's *home*: a disk that its processes share, or a bucket behind a copy.
+"""Defines a run's *home*, the disk or the bucket where its files are kept for good.
 
 All code reads and writes a run as an ordinary directory. It asks the directory's home
-to fetch files before it reads them, and to keep what it writes. For a `Disk` there is
-next to nothing to do. A directory that is only a local copy of a bucket, as in S3, has
-the subclass of `buckets/homes.py` as its home. `assembly/homes.py` passes that class to
-`set_home_of_copies` when it first sees a URL, so this folder needs no code for buckets.
+to fetch files before it reads them, and to store durably what it writes. If the home is
+a `Disk`, the directory is the run itself, and there is next to nothing to do. If the
+run lives in a bucket, as in S3, the directory is only a local copy. Its home is then
+the subclass of `Disk` in `buckets/homes.py`, which downloads and uploads the files.
+`assembly/homes.py` passes that class to `set_home_of_copies` when it first sees a URL,
+so this module need not import the code for buckets.
 """
 
 import contextlib
@@ -40,14 +42,24 @@ class Disk:
         """Brings the logs and the list of checkpoints up to date."""
 
     def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
-        """Gets those of a checkpoint's files that exist, for the caller to verify."""
+        """Downloads the named files of a checkpoint, and skips any that are missing.
+
+        The caller has to verify that the checkpoint is complete and intact.
+        """
 
     def list_shards(self, checkpoint: Path) -> list[str]:
-        """Returns what `fetch` can get of a checkpoint, whatever its manifest says."""
+        """Returns the names of a checkpoint's array files that `fetch` can download.
+
+        The checkpoint's own list of its files is not consulted, so this also works if
+        the checkpoint is damaged. A disk has nothing to download.
+        """
         return []
 
     def hold(self, peers: Peers, note: NoteFn) -> AbstractContextManager[None]:
-        """Makes what is written in the block durable by its end. All ranks call it."""
+        """Returns a context at whose end all that was written in it is durable.
+
+        Every process of the run must enter the context.
+        """
         return contextlib.nullcontext()
 
     def check_held(self) -> None:
@@ -66,11 +78,16 @@ class Disk:
             )
 
     def on_each_disk(self, peers: Peers) -> Peers:
-        """Returns peers whose `run_on_first` reaches every copy of the directory."""
+        """Returns the group of processes through which to change the directory.
+
+        The group's `run_on_first` normally runs a function in process 0 alone. If each
+        process has its own copy of the directory, it runs the function in all of them.
+        """
         return peers if self.is_shared else EveryRank(peers)
 
 
-# A copy's home knows what it has fetched and whether it is uploading, so it is kept.
+# A copy's home knows what it has fetched and whether it is uploading, so one object is
+# kept for each copy and reused.
 _copies: dict[Path, Disk] = {}
 _home_of_copies: type[Disk] | None = None
 
@@ -84,7 +101,8 @@ def set_home_of_copies(cls: type[Disk]) -> None:
 def find_home(path: Path) -> Disk:
     """Returns the home of the run directory `path`.
 
-    The run of a distilled student lies inside its teacher's, and shares that home.
+    In distillation, the student model's run directory lies inside that of the teacher
+    model, and shares its home.
     """
     if not is_copy(path):
         return Disk(path)

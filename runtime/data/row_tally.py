@@ -34,7 +34,10 @@ class RowTally:
         self._seen: dict[Hashable, set[Hashable]] = defaultdict(set)
 
     def add(self, name: Hashable, rows: Iterable[Any]) -> None:
-        """Adds row indices to a set, which exists from now on even if it is empty."""
+        """Adds row indices to the set `name`.
+
+        The set is created even if `rows` is empty, so `list_small` will report it.
+        """
         seen = self._seen[name]
         for row in rows:
             if len(seen) >= self._min_rows:

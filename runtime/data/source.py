@@ -4,8 +4,8 @@ Data is opened in two phases, because *sites*, the separate holders of data in a
 federated run, must agree in between. Each site *reads* its files, and tells the others
 a *scan* of them: the names of its classes, or a table's columns and their statistics.
 With the scans of all sites, each then *opens* its data, so that a class index or a
-feature means the same at every site. Data that one process has as a whole needs no
-scans.
+feature means the same at every site. If a single process reads all of the data, nobody
+has to agree, and there are no scans.
 
 `assembly/sources.py` has the `Source` of each kind, and `assembly/data.py` calls them.
 """
@@ -23,7 +23,7 @@ OpenSite = Callable[[int, LogFn], Dataset]
 
 
 class ScanFormat(NamedTuple):
-    """The functions on scans that a coordinator needs, which has no data itself.
+    """The functions by which a coordinator, which has no data, checks sites' scans.
 
     Attributes:
         check: Raises a `ValueError` unless another site's JSON is a scan. The JSON is
@@ -40,8 +40,8 @@ class Source(NamedTuple):
     """The functions that open one kind of data. Each may raise `DataError`.
 
     Attributes:
-        read: Reads the files that some settings name. Only the other functions here,
-            and a policy's checks, need to understand its result.
+        read: Reads the files that a scheme's `data` block names. Only the other
+            functions here, and a policy's checks, need to understand its result.
         open: Turns a result of `read` into a dataset. If the options have a partition,
             the examples are dealt to the given number of sites.
         scan: Returns what a site tells the others of its result of `read`, as JSON.

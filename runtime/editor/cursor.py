@@ -1,9 +1,9 @@
 """Finds the words that may stand at the cursor, for completion and for hover.
 
-The statement under the cursor seldom parses, and the parser's recovery drops it from
-the tree. So the context, such as the open block and the setting being written, is read
-from the tokens before the cursor. Only the names that the rest of the file defines come
-from the tree.
+The statement under the cursor seldom parses, and the parser leaves such a statement out
+of the syntax tree. So the context, such as the open block and the setting being
+written, is read from the tokens before the cursor. Only the names that the rest of the
+file defines come from the tree.
 """
 
 import re
@@ -41,7 +41,7 @@ class _Scope:
         bracket: The opening bracket. Empty for the file.
         form: The language's description of the block, if this is a known block.
         fields: The settings of a block, or the arguments of a call.
-        item: The declaration of a list's items.
+        item: The description of what each item may be, if the bracket opens a list.
         statement: The tokens so far of the current statement, argument or item.
     """
 
@@ -52,7 +52,7 @@ class _Scope:
     statement: list[Token] = field(default_factory=list)
 
     def find_field(self) -> Field | None:
-        """Returns the declaration of the value that is being written, if one is."""
+        """Returns the setting or argument whose value is being written, if any."""
         body = self.form.body if self.form else None
         if body == "strategies":
             return list_fields(Parallel)[0]
@@ -109,7 +109,8 @@ def _find_scope(tokens: Iterable[Token]) -> _Scope:
     for token in tokens:
         scope = scopes[-1]
         is_in_value = scope.bracket in ("(", "[")
-        if token == "{":  # Blocks do not nest, so it also ends one that is left open.
+        # Blocks do not nest, so `{` also ends a block that was left open.
+        if token == "{":
             scopes = [_Scope(), _open_block(scope.statement)]
         elif token == "}":
             scopes = [_Scope()]
@@ -131,7 +132,8 @@ def _find_scope(tokens: Iterable[Token]) -> _Scope:
         elif token.type not in ("NEWLINE", "SEMICOLON"):
             scope.statement.append(token)
         elif scope.statement[-2:] != [",", "then"]:
-            # The lexer has dropped the line ends inside brackets that are closed.
+            # The lexer drops line ends between matching brackets. Any `(` or `[` that
+            # is open here was therefore never closed, and ends with the statement.
             scopes = [each for each in scopes if each.bracket in ("", "{")]
             scopes[-1].statement = []
     return scopes[-1]
@@ -145,7 +147,8 @@ def _open_block(header: list[Token]) -> _Scope:
     if form.header == "term":
         return _Scope("{", form, _find_fields(form.word, header[1:]))
     fields = list_fields(form.term) if form.term else ()
-    # The block's header names the mesh axis, so that field is not offered as a setting.
+    # A mesh axis is named in the block's header, after `over`, so the field that holds
+    # the axis is not offered as a setting inside the block.
     return _Scope("{", form, tuple(x for x in fields if not x.spec.is_identifier))
 
 

@@ -54,7 +54,11 @@ class Document:
 
     @cached_property
     def diagnostics(self) -> tuple[Diagnostic, ...]:
-        """What `diamondc check` reports, except its warnings of missing weights."""
+        """The errors and warnings that `diamondc check` reports for this text.
+
+        The command also warns of missing files of pretrained weights, which are not
+        looked for here.
+        """
         try:
             if self.parsed.file.find_block("site") and is_site_data(self.source):
                 read_site_data(self.source)
@@ -69,7 +73,7 @@ class Document:
         return line - 1, self._count_units(self.source.get_line(line)[: column - 1])
 
     def to_offset(self, line: int, column: int) -> int:
-        """Returns the offset of a position, or of the end that it lies beyond."""
+        """Returns a position's offset, limited to the end of its line and the text."""
         lines = self.source.text.split("\n")
         if line >= len(lines):
             return len(self.text)
@@ -82,7 +86,7 @@ class Document:
         return offset
 
     def format(self) -> str:
-        """Returns the formatted text, or the same one if it has syntax errors."""
+        """Returns the formatted text, or the unchanged text if it has syntax errors."""
         try:
             text = format_text(self.source)
         except SchemeError:

@@ -1,8 +1,8 @@
 """Turns a diagnostic's help line into an edit, if it spells out what to write.
 
 A help line is written for people, and its text need not belong exactly where the
-diagnostic points. So only known phrases are read, and an edit is tried on a copy before
-it is offered.
+diagnostic points. So only the phrases that are listed here become edits. An edit is
+first tried on a copy of the text, and is offered only if the diagnostic then goes away.
 """
 
 import re
@@ -26,14 +26,16 @@ SPELLINGS = (
 )
 REWRITING = r"write `([^`]+)`(?: without quotes|, or `include .*)?"
 # Under these diagnostic codes, `REWRITING` gives a replacement for the underlined text.
-# The rules about combinations of settings use the same phrase for a whole call without
-# the user's arguments, which such an edit would delete.
+# Other diagnostics, about combinations of settings, also say "write ...", but show a
+# call without the arguments that the user gave it. Pasting that call would delete those
+# arguments, so their codes are not listed.
 REWRITTEN_CODES = frozenset(
     {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039"}
     | {"D180", "D190"}
 )
 OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?:, .*)?"
 # This matches advice that was shortened, or that leaves a part for the user to fill in.
+# Such advice cannot be pasted, so it gives no edit.
 PLACEHOLDER = re.compile(r"…|\.\.\.|^NAME = ")
 
 
@@ -97,7 +99,8 @@ def _read_help(document: Document, diagnostic: Diagnostic, span: Span) -> Fix | 
         if advice == token_fix.help_text:
             return _write(token_fix.replacement, span)
     if match := re.fullmatch(OTHER_VALUE, advice):
-        # Only the value is underlined, and it may be that of another setting.
+        # The advice is `name = value`, but only a value is underlined. That value may
+        # belong to another setting, so the edit is made only if `name` precedes it.
         before = document.text[: span.start]
         if name := re.search(rf"\b{match[2]}[ \t]*=?[ \t]*\Z", before):
             return _write(match[1], Span(name.start(), span.stop))
@@ -115,14 +118,17 @@ def _write(text: str, span: Span) -> Fix:
 def _fit_span(document: Document, span: Span, new: str) -> Span:
     """Returns what `new` replaces, which may be more or less than is underlined."""
     old = document.text[span.start : span.stop]
-    # A comma inside a number such as `20,000` stands for the whole number.
+    # In a number such as `20,000` only the comma is underlined, but the advice replaces
+    # the whole number.
     if old == ",":
         numbers = re.finditer(r"-?[\d_]+(?:,\d{3})+(?:\.\d+)?", document.text)
         spans = (Span(*number.span()) for number in numbers)
         return next((each for each in spans if each.contains(span.start)), span)
     if new in QUANTITY_BY_UNIT and (amount := re.match(r"\S+[ \t]+", old)):
         return Span(span.start + amount.end(), span.stop)
-    if new.endswith(")"):  # The suggested call has taken over the arguments.
+    # The suggestion is a whole call, so it replaces the old call's arguments as well as
+    # its name.
+    if new.endswith(")"):
         stream, _ = prepare_tokens(lex(document.source), len(document.text))
         for opener, closer in stream.closing_brackets.items():
             is_call = stream.type_at(opener) == "LPAR"

@@ -25,7 +25,7 @@ NAME = "diamondc"
 
 
 def serve(output: BinaryIO) -> None:
-    """Answers an editor that writes to standard input, until it leaves."""
+    """Answers an editor that writes to standard input, until it disconnects."""
     whole = types.TextDocumentSyncKind.Full
     server = LanguageServer(NAME, metadata.version(NAME), text_document_sync_kind=whole)
 
@@ -66,7 +66,8 @@ def _list_diagnostics(document: Document, uri: str) -> list[Any]:
     try:
         return [_to_diagnostic(document, uri, each) for each in document.diagnostics]
     except Exception as error:
-        # Otherwise the last text's diagnostics would stay, as if they were true.
+        # A crash of the checks is shown as a diagnostic. Otherwise the editor would
+        # keep showing those of the previous text, as if they still applied.
         traceback.print_exc()
         message = f"diamondc has a bug, and cannot check this text: {error!r}"
         return [types.Diagnostic(_to_range(document, None), message, source=NAME)]

@@ -24,8 +24,9 @@ from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Param
 from diamond.dsl.vocabulary.queries.block_forms import BlockForm
 from diamond.dsl.vocabulary.registry import FAMILIES
 
-# Optimizers and schedules are not in `FAMILIES`, and have tables of their own. A
-# constant that is defined with `let` may hold a term of any family.
+# `FAMILIES` lists the terms of each family, except that optimizers and learning rate
+# schedules have tables of their own. A constant that is defined with `let` may hold a
+# term of any family.
 SIGNATURES = {"optimizer": OPTIMIZERS, "schedule": SCHEDULES}
 ANY_FAMILY = "any"
 CONSTANT = Field("let", ArgumentSpec(family=ANY_FAMILY), object, MISSING)
@@ -37,8 +38,8 @@ class Word:
 
     Attributes:
         text: How it is written.
-        kind: The kind of completion in the protocol, which selects the editor's icon.
-        detail: What it is or takes, in one line of plain text.
+        kind: Its kind in the Language Server Protocol, which selects the editor's icon.
+        detail: One line of plain text that is shown beside it, such as its default.
         doc: Its explanation, in Markdown.
         fields: The arguments of a term.
     """

@@ -50,8 +50,9 @@ def collect_model_files(model: object) -> Mapping[str, bytes]:
 def describe_weights(model: object) -> dict[str, str]:
     """Returns a checksum of a PyTorch module's weights, for processes to compare.
 
-    PyTorch seeds each process at random by default, so their initial weights may
-    differ. The checksum covers the last 64 values of each parameter.
+    PyTorch seeds each process at random by default, so the processes of a run may start
+    from different weights, which the comparison detects. The checksum covers the last
+    64 values of each parameter.
     """
     if not isinstance(model, GraphModule):
         return {}
@@ -66,6 +67,7 @@ def convert_for_training(
     """Returns the user's `parts`, with a PyTorch model or loss wrapped for JAX.
 
     `has_own_data` says that the data comes from Python, and so keeps its layout.
+    Diamond's own images are moved to PyTorch's layout, with the channels first.
 
     Raises:
         ValueError: If the scheme cannot train a PyTorch model.
@@ -77,8 +79,11 @@ def convert_for_training(
         _check_scheme(scheme)
     is_torch_loss = is_torch_module(loss)
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
-        # The loss's library is read from its code, and not found by trying it. A call
-        # such as `.var()` runs in both libraries, with different results.
+        # Whether the loss is written in PyTorch or in JAX is decided by the packages
+        # that its code names. A trial call could not tell, since a method such as
+        # `.var()` runs in both libraries, with different results. If the code names
+        # both or neither, the loss counts as PyTorch only if the model is a PyTorch
+        # module.
         plugin = getattr(loss, "__self__", None)
         code = plugin.function if isinstance(plugin, PluginLoss) else loss
         packages = _list_packages(code)
@@ -130,7 +135,7 @@ def _list_packages(function: Any) -> set[str]:
 
 
 def _unwrap(module: Any) -> Any:
-    return getattr(module, "_orig_mod", module)  # `torch.compile` wraps it.
+    return getattr(module, "_orig_mod", module)  # This undoes `torch.compile`.
 
 
 def _check_scheme(scheme: Scheme) -> None:

@@ -61,8 +61,8 @@ class Outputs(dict[str, Any]):
 def _to_tree(value: Any) -> Any:
     """Converts dataclasses and mappings among PyTorch's outputs to `Outputs`.
 
-    Other objects that are no tensors, numbers or strings become None. A cache of
-    attention's keys and values is one of those.
+    Any other object that is not a tensor, a number or a string becomes None, since a
+    graph cannot return it. An example is a transformer's cache of keys and values.
     """
     if dataclasses.is_dataclass(value) or isinstance(value, Mapping):
         fields = value if isinstance(value, Mapping) else vars(value)
@@ -95,8 +95,9 @@ class _Traces:
         if owner is not None:
             return _fill(result, owner.run_graph(graph, arrays))
         pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
-        # An input that is returned unchanged must stay the same object, since
-        # `describe_call` recognizes the arrays of a batch by their identity.
+        # An input that is returned unchanged must stay the same object. `describe_call`
+        # finds out which arrays of a batch the loss passes to the model, and it
+        # recognizes them by their identity.
         outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
         return _fill(result, outputs)
 
@@ -115,10 +116,12 @@ class _Traces:
 
 
 class _LossTraces(_Traces):
-    """The graphs of a loss, which is returned as a `Mean` if it is a sum over a count.
+    """The graphs of a loss. A loss that divides a sum by a count becomes a `Mean`.
 
     The count of valid targets differs between devices and microbatches. A `Mean` keeps
-    the sum and the count apart, so that each is added up before the one division.
+    the sum and the count apart, so that both are added up over the whole batch before
+    they are divided. An average of the separate quotients would weight the targets
+    unequally.
     """
 
     def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
@@ -137,7 +140,8 @@ def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
     """Returns the numerator and denominator of an output that divides two sums.
 
     `cross_entropy` with `ignore_index` is such an output. The result is empty unless
-    the denominator depends on the batch's values and on nothing learned.
+    the denominator depends on the batch's values and on no tensor of the model, as a
+    count of targets does.
     """
 
     def name(ref: Any) -> str:
@@ -161,7 +165,10 @@ def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
 
 
 def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
-    """Appends a value of type `kind` to `arrays`, and returns a reference to it."""
+    """Appends a value of type `kind` to `arrays`, and returns a reference to it.
+
+    A value of any other type is returned unchanged.
+    """
     if not isinstance(value, kind):
         return value
     arrays.append(value)
@@ -192,7 +199,8 @@ def convert_module(
         source: The PyTorch module.
         seed: The seed of its dropout.
         has_images: Whether it is called with images whose channels come last.
-        wants_logits: Whether to return only `logits` of outputs that have them.
+        wants_logits: Whether to return only the field `logits`, if the module's result
+            has such a field.
     """
 
     def call(args: Any, kwargs: Any) -> Any:
@@ -205,8 +213,8 @@ def convert_module(
     tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
     model = _LiveModel(type(source).__name__, tensors, traces=traces)
     module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
-    # `describe_module` records this list, so that a run refuses to resume with other
-    # layers.
+    # A run stores a description of its module that includes this list of layer types,
+    # and refuses to resume if the description has changed.
     module._layers = " ".join(type(x).__name__ for x in source.modules())  # type: ignore[attr-defined]
     return module
 

@@ -4,10 +4,11 @@
 the built-in transformer, and caches keys and values. `PlainDecoder` serves any other
 causal model, and reads the whole text again for each token.
 
-The transformer has no separate decoding mode. Decoding reuses its hook for sequence
-parallelism, through which a layer that holds only some tokens attends to the others.
-`CachedAttention` implements that hook, with the new tokens as the only local ones and
-all earlier keys and values in the cache.
+The transformer has no separate decoding mode. It does support sequence parallelism, in
+which a device holds only some of the tokens, and a `SequenceGroup` object computes
+their attention to all the others. Decoding puts a `CachedAttention` in that object's
+place. The new tokens count as the ones that the device holds, and the keys and values
+of all earlier tokens come from the cache.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,9 +27,12 @@ from diamond.dsl.vocabulary.hub.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.functional import FunctionalModule
 
-# This many tokens of a prompt are computed together, and read the weights only once.
+# This many tokens of a prompt are computed in one pass, so that the weights are read
+# from memory once for all of them.
 CHUNK_TOKENS = 32
-FIRST_CACHE_TOKENS = 1024  # A full cache doubles, which compiles anew.
+# If the model has no limit on its positions, the cache starts with room for this many
+# tokens. It doubles when it is full, and each new size is compiled anew.
+FIRST_CACHE_TOKENS = 1024
 
 
 class KVCache(NamedTuple):
@@ -56,7 +60,10 @@ class CachedAttention:
 
     @property
     def size(self) -> int:
-        """`SequenceGroup.size`, the number of shards of `count` tokens."""
+        """The number of pieces of `count` tokens that cover the cache.
+
+        The model takes this for the number of devices that share the sequence.
+        """
         return -(-self.cache.keys.shape[1] // self.count)
 
     def select_local(self, rows: Any) -> jax.Array:

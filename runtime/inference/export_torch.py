@@ -25,8 +25,8 @@ def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]
     """Adds the integer tensors of a PyTorch model to `tensors`, in place.
 
     The other names of shared tensors are added too, unless only a LoRA `adapter` is
-    exported. The result is the names of the model's buffers, and is empty for a model
-    that is not from PyTorch.
+    exported. The function returns the names of the model's buffers, which is an empty
+    set for a model that is not from PyTorch.
     """
     folder = run.directory / imported.KEPT_FOLDER
     if not (folder / imported.GRAPH_FILE).exists():
@@ -36,7 +36,9 @@ def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]
     saved = reader.load_arrays(run.step, ("variables/",))
     for name, spec in specs.items():
         if spec.value is not None:
-            counts = saved.get(f"variables/{name.replace('.', '/')}")  # by replica
+            # A counter, such as a batch norm's number of batches, is saved for each
+            # replica. The largest is exported.
+            counts = saved.get(f"variables/{name.replace('.', '/')}")
             value = spec.value if counts is None else counts.max()
             tensors[name] = value.astype(spec.value.dtype)
         tensors |= dict.fromkeys(() if adapter else spec.aliases, tensors[name])
@@ -48,9 +50,11 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     folder = read_folder(run.directory / imported.KEPT_FOLDER)
     files = folder.read_files(imported.LIBRARY_FILES)
     saved = run.read_preprocessing(is_required=False)
-    files |= decode_files(saved.get("pretrained", {}))  # Chats may set a `template`.
-    # In a run between machines, these files came from the coordinator. So they are not
-    # trusted, and settings that could load code are dropped.
+    # A run on conversations may have used its own chat template, which replaces the
+    # model's.
+    files |= decode_files(saved.get("pretrained", {}))
+    # If the run is that of a site, these files came from the coordinator. So they are
+    # not trusted, and settings that could load code are dropped.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
     # A quantization config can make the library download kernels.
@@ -61,6 +65,7 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     elif len(names) == folder.classes:
         config["id2label"] = dict(enumerate(names))
         config["label2id"] = {name: index for index, name in enumerate(names)}
-    # The first tensor is a float, since `complete_state` appends the integers.
+    # The config states the type of the float weights. The first tensor has that type,
+    # since `complete_state` adds the integer tensors at the end.
     config["dtype"] = next(iter(tensors.values())).dtype.name
     return files | {name: format_json(x) for name, x in configs.items()}

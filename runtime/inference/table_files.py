@@ -14,7 +14,9 @@ def write_table(records: Records, path: Path, command: str) -> None:
     """Writes records as CSV, with all digits of numbers and with text in quotes.
 
     Text that a spreadsheet would take for a formula is escaped. An existing file is
-    replaced only if it has the same header, and `command` is named in the refusal.
+    replaced only if it has the same header, since it is then probably an earlier
+    version of this table. Any other file raises an error, which names the `diamondc`
+    subcommand `command`.
     """
     keys, text = list(records[0]), io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_NONNUMERIC).writerows(

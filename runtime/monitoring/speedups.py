@@ -2,9 +2,9 @@
 
 The upper panel shows the held-out metric against the estimated time, for each compared
 configuration and seed. The lower one shows each configuration's speed-up over the
-first, with its confidence interval. The intervals are those of the speed-ups and not of
-the times, since the latter can overlap although one configuration is faster with every
-seed.
+first, with its confidence interval. A speed-up compares runs with the same seed.
+Intervals of the times themselves are not drawn, since they can overlap even if one
+configuration is faster with every seed.
 
 Import this module lazily, since matplotlib is an optional dependency.
 """
@@ -33,8 +33,9 @@ def plot_speedups(picture: Mapping[str, Any], path: Path) -> None:
     rows = picture["rows"]
     names = [_fill(row["name"], 44) for row in rows]
     title = _fill(picture["title"], 90)
-    # The height grows in steps of 0.4 inches, since `runtime/cli/chart_files.py`
-    # recognizes by its size a chart that may be overwritten.
+    # `runtime/cli/chart_files.py` overwrites only pictures that Diamond has drawn, and
+    # recognizes them by their size. The height must therefore grow in the steps of 0.4
+    # inches that it expects.
     below = 0.4 * (2 + len(rows) * max(2, *((x.count("\n") + 3) // 2 for x in names)))
     above = 3.4 + 0.4 * (title.count("\n") // 2)
     with open_figure(path, 8, above + below) as figure:
@@ -84,7 +85,8 @@ def _draw_speedups(
             ax.plot(value, y, "o", color=colour)
         if low and high:
             ax.hlines(y, low, high, color=colour)
-        # An interval from two seeds may be very wide, and then runs off the axis.
+        # An interval from two seeds may be very wide. The axis covers at most a factor
+        # of 100 on each side of the estimate, and the rest is cut off.
         shown += [max(low or value, value / 100), min(high or value, value * 100)]
         above: dict[str, Any] = {"xytext": (0, 7), "textcoords": "offset points"}
         ax.annotate(row["text"], (value, y), ha="center", fontsize=9, **above)

@@ -58,12 +58,13 @@ _MEMBER_EVENTS = ("started", "begun", "joined", "lost", "saved")
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One rank of the outermost mesh axis, in the run's latest launch.
+    """The state of one member, since the run was last started.
 
     Attributes:
-        rank: Its index along the axis, which for a site is the site's number.
+        rank: Its index along the outermost mesh axis, which for a site is the site's
+            number.
         state: `"awaited"` until it first trains, then `"present"` or `"lost"`. A site
-            is `"connected"` until it agrees, and present from then on.
+            is `"connected"` until it agrees to take part, and `"present"` from then on.
         since_step: The step at which it got into that state.
         times_lost: How often it was lost.
         name: The site's name, if `diamondc invite --name` has given it one.
@@ -85,8 +86,9 @@ class RunStatus:
         scheme: Name of the training configuration.
         state: `"training"`, `"finished"`, `"finished early"` (by early stopping),
             `"restarting"` (by `diamondc launch`, after a failure) or `"stopped"`. A
-            trial of a sweep may also be `"pruned"`, `"diverged"` or `"failed"`, and
-            `serve` and `join` may be `"waiting"`.
+            trial of a sweep may also be `"pruned"` (ended by the sweep as unpromising),
+            `"diverged"` or `"failed"`. A coordinator or a site is `"waiting"` while it
+            cannot train yet, as when too few sites are there.
         step: Highest step that was logged or saved.
         steps: Planned length of the run.
         loss: Latest training loss. Also None if it was not finite.
@@ -94,16 +96,18 @@ class RunStatus:
         evaluated_step: Step at which `evaluation` was computed.
         examples_per_second: Latest throughput.
         seconds_left: Estimated time to completion. Only set while training.
-        checkpoint: Step of the newest checkpoint, which under `serve` is at the sites.
+        checkpoint: Step of the newest checkpoint, if any. Under `diamondc serve`, the
+            sites keep the checkpoints, and this is the step that they have reported.
         process: The `host`, `pid` and `started` time of the training process, if any.
-        members: The ranks of a run with a coordinator, as last seen. Otherwise empty.
+        members: The last known state of each member. The list is empty if the run has
+            no coordinator.
         privacy: The guarantee of a differentially private run. It has `epsilon`,
             `delta`, the `unit` that is protected, what is `outside` the guarantee, and
             how many of the `steps` that it covers are `used`.
         masked: Whether the sites use secure aggregation, so that the coordinator learns
             only the sum of their values.
-        roster: At such a site, a code that identifies the group of sites with which it
-            has agreed to add up its values.
+        roster: At a site that uses secure aggregation, a code that identifies the group
+            of sites with which it has agreed to add up its values.
     """
 
     run: str
@@ -165,8 +169,9 @@ def read_status(run_dir: Path) -> RunStatus:
     checkpoint = max([reported_step, *saved_steps])
     step = max([checkpoint, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
-    # A run may fail after it has logged its last step, so only a checkpoint ends it.
-    # A sweep deletes the checkpoints of most trials, so its journal is asked instead.
+    # A run may fail after it has logged its last step, so it counts as finished only if
+    # that step has a checkpoint. A sweep deletes the checkpoints of most trials, so for
+    # those, the sweep's journal of results says whether they finished.
     verdict = None if saved_steps else _read_verdict(run_dir)
     is_saved = step in saved_steps or verdict == "finished"
     if find_converged_step(records) == step:
@@ -180,7 +185,8 @@ def read_status(run_dir: Path) -> RunStatus:
     elif verdict in ("pruned", "diverged", "failed"):
         state = verdict
     else:
-        # While `diamondc launch` restarts the processes, only its own lock is held.
+        # While `diamondc launch` restarts the processes, no process holds the run's
+        # lock, but the launcher still holds its `RESTART_LOCK`.
         state = "restarting" if supervisor else "stopped"
     step_seconds = _estimate_step_seconds(loss_records)
     seconds_left = None
@@ -208,7 +214,11 @@ def read_status(run_dir: Path) -> RunStatus:
 
 
 def _read_last_records(path: Path, keys: Sequence[str] = ()) -> list[Record]:
-    """Returns the last records with one of `keys` in order, without sites' metrics."""
+    """Returns the last records of the log of metrics, oldest first.
+
+    If `keys` are given, only records with one of them count. The metrics of single
+    sites are dropped.
+    """
     records = islice(iter_records(path, keys, backwards=True), NUM_LAST_RECORDS)
     return [record | {"sites": None} for record in records][::-1]
 
@@ -223,7 +233,8 @@ def _has_stopped_early(run: RunDirectory, rule: Patience) -> bool:
 def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
     """Updates `members` with who is connected now, and returns a live run's state.
 
-    The state is "waiting" if the process says so, or if too few sites are training.
+    The state is "waiting" if the running process has recorded that it waits, or if
+    fewer sites are training than the run needs.
     """
     match read_presence(run_dir):
         case {"is_waiting": True}:
@@ -235,7 +246,8 @@ def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
                     num_training += member.state == "present"
                     member.state = "present" if has_agreed else "connected"
                 elif member.state == "present":
-                    # The site was present before the coordinator was restarted.
+                    # The log shows the site as present, but that was before the
+                    # coordinator was restarted, and it has not connected again.
                     member.state = "awaited"
             if num_training < least:
                 return "waiting"
@@ -243,11 +255,11 @@ def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
 
 
 def _read_members(run_dir: Path, num_ranks: int) -> tuple[list[MemberStatus], int]:
-    """Returns each rank's status, and the step that the members last saved, or 0.
+    """Returns each member's status, and the step that they last saved, or 0.
 
     The log of events is replayed. `started` marks a new launch, and `begun` lists all
-    ranks that train from a step on. `joined` and `lost` change the ranks that they
-    name.
+    members that train from a step on. `joined` and `lost` change the state of the
+    members that they name.
 
     Raises:
         OSError: If the event log cannot be read.

@@ -1,10 +1,10 @@
 """Checks a site's data against its policies, at each stage of opening it.
 
 A *site* is one holder of data, and a *policy* limits what a run may use of that data.
-The data is checked when it is read, and again after it has been divided among the
-sites, if they share one source. Every check comes before anything about the data can
-leave the site. `limits.py` has the checks of any data, and `table_limits.py` those of
-tables.
+The data is checked when it is read. If the sites take their examples from one source,
+each site's share is checked again after the source has been divided. Every check comes
+before anything about the data can leave the site. `limits.py` has the checks of any
+data, and `table_limits.py` those of tables.
 """
 
 from typing import Any
@@ -40,7 +40,9 @@ def check_share(limits: DataLimits, share: Dataset, whole: Any) -> None:
 
     `whole` is the result of `read_within_limits`, from which the share was taken.
     """
-    # A table's rows are distinct if they differ in any column, also in an unused one.
+    # A policy demands a minimum number of distinct examples. Two rows of a table count
+    # as distinct if they differ in any column, even one that the model does not use, so
+    # the rows are read from the whole table.
     is_table = isinstance(limits.scheme.data, Table)
     limits.check_examples(share, whole.make_row_reader() if is_table else None)
     limits.check_weights(share)

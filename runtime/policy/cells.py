@@ -3,8 +3,10 @@
 To fit a regression, each *site*, or holder of data, sends sums of products of its
 columns. If two columns hold only 0 and 1, the sum of their product counts the rows that
 have both. That count is one *cell* of the columns' cross table, and the other cells
-follow from the totals. The site's policy demands that a cell is empty or has at least
-`rows` rows. Suppressing a small cell would hide nothing, so the model is refused.
+follow from the totals. The site's policy sets a minimum number of rows, in its setting
+`rows`, and each cell must be empty or have at least that many. Leaving a small cell out
+would hide nothing, since it could be computed from the other cells and the totals. So
+the whole model is refused.
 
 `check_cells` lists the cross tables that a model's sums amount to, and counts their
 cells at the site.
@@ -36,12 +38,14 @@ from diamond.runtime.sums.rows import list_blocks, make_rows
 from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.tasks.sums_contract import Columns, StudyRows
 
-# With fewer rows for each coefficient, a model nearly repeats its rows. DataSHIELD, a
-# system for analyses across hospitals, has the same rule.
+# A site needs this many rows for each coefficient of a regression. With fewer, the
+# model fits the rows almost exactly, and so reveals them. DataSHIELD, a system for
+# analyses across hospitals, has the same rule.
 ROWS_PER_UNKNOWN = 3
 # An error names at most this many of the small cells.
 MAX_NAMED_CELLS = 4
-# This many distinct values of a numeric column are enough to tell whether it has few.
+# A numeric column with few distinct values is checked like a categorical one. To
+# recognize such a column, at most this many of its values are collected.
 MAX_VALUES = 100
 CHUNK_ROWS = 4096
 
@@ -50,7 +54,7 @@ class _Side(NamedTuple):
     """The columns along one side of a cross table.
 
     Attributes:
-        variables: The single columns.
+        variables: The columns whose values are counted one column at a time.
         interactions: The groups of columns that the model multiplies with each other.
         has_outcome: Whether the column that the model predicts is on this side too.
         power: The highest power of a numeric column that is summed, which is 1 or 2.
@@ -112,7 +116,7 @@ def _count_unknowns(model: Regression, columns: Columns) -> int:
 
 
 def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Side]]:
-    """Yields the sides of each cross table that a model sends."""
+    """Yields the two sides of each cross table that a model's sums would reveal."""
     if isinstance(model, Regression | Components):
         design = Design(get_terms(model), columns)
         side = _Side([*design.variables.values()], design.interactions)
@@ -142,7 +146,10 @@ class _SiteTable:
                 yield make_rows(batch, self._data.num_classes)
 
     def count_clusters(self) -> int:
-        """Returns the number of groups of rows, by which standard errors cluster."""
+        """Returns the number of groups for cluster-robust standard errors.
+
+        A group is a set of related rows, such as the visits of one patient.
+        """
         own = [rows.roles[CLUSTER] for rows in self.iter_rows()]
         return len(np.unique(np.concatenate(own)))
 
@@ -157,8 +164,9 @@ class _SiteTable:
             counts += (above * (rows.weights > 0)) @ beside.T
         first, second = map(list, sets)
         is_small = (counts > 0) & (counts < min_rows)
-        # The first row and column of `counts` are the margins. If a margin is small,
-        # the error names it and leaves out its cells.
+        # The first row and column of `counts` are the cross table's totals. If a total
+        # is small, the error names only that total, and not the cells that add up to
+        # it.
         is_small[1:, 1:] &= ~is_small[1:, :1] & ~is_small[:1, 1:]
         cells = (sorted({*first[i], *second[j]}) for i, j in np.argwhere(is_small))
         return list(dict.fromkeys(map(" with ".join, sorted(cells, key=len))))
@@ -196,7 +204,10 @@ class _SiteTable:
     def _mark(
         self, variable: Variable, rows: StudyRows, power: int
     ) -> dict[str, Array]:
-        """Returns a named mask for each set of rows that a column's sums set apart."""
+        """Returns a named mask for each set of rows that a column's sums reveal.
+
+        For a categorical column, these are the rows of each category.
+        """
         features = zip(variable.features, variable.compute(rows.x), strict=True)
         if variable.levels:
             return {f"`{name}`": x > 0 for name, x in features}
@@ -207,7 +218,10 @@ class _SiteTable:
         }
 
     def _mark_outcome(self, rows: StudyRows) -> dict[str, Array]:
-        """Returns a named mask for each outcome, such as a class or the event."""
+        """Returns a named mask for each outcome, such as each class of the target.
+
+        In a survival model, the two outcomes are that the event occurred or did not.
+        """
         target, classes = self._columns.target, self._columns.classes
         if EVENT in rows.roles:
             has_event = rows.roles[EVENT] > 0
@@ -217,9 +231,15 @@ class _SiteTable:
         return self._mark_number(target, rows.y)
 
     def _mark_number(self, name: str, x: Array, num_sums: int = 1) -> dict[str, Array]:
-        """Returns a named mask for each set of rows that a number's sums set apart."""
+        """Returns a named mask for each set of rows that a numeric column reveals.
+
+        `num_sums` is the number of sums that the site sends of the column, such as 2
+        for its values and their squares.
+        """
         # If a column has only k + 1 values, the number of rows and the sums of the
-        # first k powers reveal how often each value occurs.
+        # first k powers reveal how often each value occurs, so each value is a cell.
+        # Otherwise the only cell is the rows that are not 0, since they alone add to
+        # the sums.
         if 2 <= len(values := self._values[name]) <= num_sums + 1:
             return {f"`{name}={value:.15g}`": x == value for value in values}
         return {f"`{name}` other than 0": x != 0}

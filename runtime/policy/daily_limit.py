@@ -1,8 +1,9 @@
 """Enforces a site's quotas on outgoing bytes, per run and per rolling 24 hours.
 
 A site is one participant in a federated run, and its policy file may cap its daily
-traffic. Usage is shared by all runs under that policy, through a `Ledger` beside it. In
-this module, an "exchange" is a step that sends anything to other sites.
+traffic. All runs under that policy share the quota. They record what they send in one
+*ledger*, a file beside the policy's. In this module, an "exchange" is a step that sends
+anything to other sites.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -80,9 +81,10 @@ class DailyLimit:
         self._last_step = step
         if step < self._next_check_step:
             return None
-        # Reserve two exchanges ahead. Processes can only stop together, and by the time
-        # this one asks to stop, its peers may be in the next exchange with another step
-        # in flight. It has to follow them, so that exchange must already be covered.
+        # The reservation covers the next two exchanges, and the steps that the devices
+        # may have queued after them. Processes can only stop together. By the time this
+        # process asks to stop, the others may have begun the next exchange, and it has
+        # to take part. So that exchange's bytes must already be reserved.
         exchange_step = self._find_exchange(step)
         end = self._find_exchange(exchange_step + 1) + MAX_STEPS_IN_FLIGHT
         end = min(end, self.total_steps)
@@ -118,8 +120,9 @@ def enforce_policies(
 ) -> list[DailyLimit]:
     """Checks a run's planned traffic against the policies, before it trains.
 
-    This serves a run in which all sites execute one compiled program, whose traffic is
-    known from the plan. A site that joins a coordinator uses `charge_bytes` instead.
+    This function is for a run in which all sites execute one compiled program, whose
+    traffic is known from the plan. A site that joins a coordinator uses `charge_bytes`
+    instead.
 
     Args:
         scheme: The training configuration, with epochs converted to steps.
@@ -128,7 +131,8 @@ def enforce_policies(
         evaluates: Whether there are held-out examples.
 
     Returns:
-        A limit for each daily quota, or none if no axis connects sites.
+        A `DailyLimit` for each policy with a daily quota. The list is empty if no mesh
+            axis connects sites.
 
     Raises:
         LegalityError: If a duration that was given in epochs violates a policy.
@@ -164,7 +168,8 @@ def check_run(
     site would send, and `in_evaluations` is the part of it that evaluations send.
     """
     for policy in policies:
-        # Labels would point into the policy, which may be in another file.
+        # An error's labels underline further places in the scheme's file. Here they
+        # would refer to the policy, which may be in another file, so they are dropped.
         findings = check_policy(replace(scheme, policy=policy))
         raise_findings(replace(finding, labels=()) for finding in findings)
         _check_total(policy, scheme.train.steps, total, in_evaluations)
@@ -173,7 +178,8 @@ def check_run(
 def allows_extra_evaluations(scheme: Scheme) -> bool:
     """Returns whether a sweep or a comparison may evaluate more often than planned.
 
-    An evaluation sends metrics and perhaps the model, which a policy has not counted.
+    An evaluation sends metrics and perhaps the model. The check against a policy has
+    counted only the planned evaluations, so a scheme with a policy allows no others.
     """
     return scheme.policy is None
 
@@ -182,8 +188,9 @@ def check_varied(scheme: Scheme, paths: Iterable[str]) -> None:
     """Refuses a sweep over the settings at `paths` if it would weaken a policy.
 
     The trials must have the same policy and the same rows. If their rows differed, the
-    difference of two trials' statistics would reveal the rows that only one has. Trials
-    with `privacy` also need a total for their epsilons.
+    difference of two trials' statistics would reveal the rows that only one has. With
+    differential privacy (`privacy`), the epsilons of all trials add up, so the policy
+    must also set a limit on their sum.
     """
     if scheme.train.privacy and not (scheme.policy and scheme.policy.epsilon):
         raise InvalidSchemeError(
@@ -215,7 +222,8 @@ def _count_run_bytes(scheme: Scheme, plan: Plan, evaluates: bool) -> tuple[float
     axis = find_inter_site_axis(scheme)
     if axis is None:
         return 0, 0
-    # `wire_bytes` is per device and per average step, and every device of a site sends.
+    # `wire_bytes` is what one device sends in a step, averaged over the run. Every
+    # device of a site sends that much.
     devices_per_site = plan.num_devices // axis.size
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
     average_bytes = count_average_bytes(plan, axis.name) if evaluates else 0
@@ -239,7 +247,10 @@ def _check_total(
 def charge_bytes(
     policies: Mapping[Path, Policy], num_sent: int, num_recorded: int, total: int
 ) -> str | None:
-    """Books more bytes for a site that counts what its connection really sends.
+    """Records more bytes in the ledgers, unless that would exceed a quota.
+
+    A site that joins a coordinator calls this, since it measures the traffic on its
+    connection and does not rely on a plan.
 
     Args:
         policies: The result of `collect_policies`.

@@ -36,7 +36,8 @@ def check_enforceable(
     `data` is a dataset that the caller has opened already, or None.
 
     Raises:
-        SetupError: If some traffic would leave without masks, or without being counted.
+        SetupError: If some traffic would leave without the random masks of secure
+            aggregation, or without being counted against a quota.
         InvalidSchemeError: If a policy limits data that Diamond does not read itself.
     """
     if is_masked(scheme) and peers.num_processes > 1:
@@ -49,12 +50,14 @@ def check_enforceable(
     if axis is None or not policies:
         return
     if peers.num_processes > axis.size:
-        # Inner mesh axes would cross the network too, and their traffic is not counted.
+        # A site would then span several processes. The mesh axes within the site would
+        # send over the network too, but a quota counts only the axis between sites.
         raise SetupError(
             f"a policy needs a process for each site, but {peers.num_processes} "
             f"processes share the {axis.size} members of `{axis.name}`"
         )
-    # `open_present_sites` has checked the sites that it opened.
+    # Data that Diamond has yet to open will be checked then. A dataset with absent
+    # sites comes from `open_present_sites`, which has already checked it.
     is_checked = data is None or (isinstance(data, SiteDataset) and data.absent_sites)
     limits = [x for p in policies for x in (p.models, p.files, p.columns, p.rows)]
     if not is_checked and any(limit is not None for limit in limits):
@@ -69,11 +72,13 @@ def limit_run(
 ) -> tuple[dict[Path, Policy], list[DailyLimit], int]:
     """Checks a run's planned traffic against a site's `own` policies and the scheme's.
 
-    The ledger of the scheme's policy is kept in `ledger_dir`.
+    A *ledger* is the file that records the bytes sent under a policy. If the scheme
+    itself has a policy, its ledger is kept in `ledger_dir`.
 
     Returns:
-        All policies by the path of their ledger, their daily quotas, and the fewest
-        steps whose mean loss may leave this process.
+        Three values: all policies by the path of their ledger, their daily quotas, and
+            the number of steps over which the loss must be averaged before it may leave
+            this process. The loss of a single step may cover too few rows.
 
     Raises:
         LegalityError: If a duration that was given in epochs violates a policy.
@@ -102,8 +107,9 @@ def limit_passes(session: Session, root: Path, policies: Sequence[Policy]) -> No
     scheme, passes = session.scheme, session.method.passes
     if (limits := make_limits(scheme, root, policies)) is None:
         return
-    # The policy's checks have counted all rows. A pass must therefore not sample them,
-    # since a sample may have only one row with a rare value.
+    # The policy's checks count the rows behind each sum in the whole table. A pass over
+    # the data must therefore use all rows and not a sample, in which a rare value might
+    # occur in only one row.
     passes.min_rows, passes.may_sample = limits.min_rows, False
     absent, columns = passes.data.absent_sites, passes.columns
     for site, data in passes.data.datasets.items():

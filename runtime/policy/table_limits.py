@@ -1,10 +1,11 @@
 """Enforces a policy on a table, before its statistics and names leave the site.
 
-To encode a table alike, the *sites*, or holders of data, tell each other their columns'
-names, means and categorical values. A site's policy demands that each of those rests on
-at least `rows` distinct rows, so that none describes one person. This module *scans*
-the table, which computes those statistics, and then reads it again to count the rows
-behind each. `limits.py` has the checks that apply to any data.
+To turn their tables into the same features, the *sites*, or holders of data, tell each
+other their columns' names, means and categorical values. A site's policy demands that
+each of those rests on a minimum number of distinct rows, which is its setting `rows`,
+so that none describes one person. This module *scans* the table, which computes those
+statistics, and then reads it again to count the rows behind each. `limits.py` has the
+checks that apply to any data.
 """
 
 from collections.abc import Iterator, Sequence
@@ -41,7 +42,7 @@ def scan_within_limits(
     """Like `scan_table`, but refuses files, columns and rows that a policy protects.
 
     Raises:
-        DataError: If it does, or as `scan_table` does.
+        DataError: If a policy refuses the table, or if `scan_table` cannot read it.
     """
     root = options.root
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
@@ -68,7 +69,9 @@ def scan_within_limits(
 def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
     """Refuses to send column names that may really be the values of a row.
 
-    A scheme could declare any line of a file to be its header, and so read that line.
+    Column names are sent to the other sites. The author of a scheme could declare any
+    line of a file to be its header, and so obtain that line. If the scheme chooses the
+    header, it must therefore spell out the name of each column that it uses.
     """
     config = table.config
     named = {config.target, *config.inputs, *config.categories}
@@ -91,15 +94,17 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
     """
     config, layout, stats = table.config, table.layout, table.stats
     named = list(layout.categories)
-    # If the targets are probabilities, their values are not sent as names of classes.
+    # The target's values are sent as the names of classes, so their rows are counted.
+    # Targets that are probabilities are not sent, and need no count.
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
     full = np.inf if table.cohort.is_weighted else stats.num_train
     sparse = [i for i, count in enumerate(stats.counts) if 0 < count < full]
     read_row, minimum = table.make_row_reader(), limits.min_departures
     tally = RowTally(limits.min_rows, read_row)
-    # This tally counts the rows whose number differs from that of nearly all others,
-    # and those that lack a value of a categorical column.
+    # This second tally counts the exceptions in each column: the rows that differ from
+    # a numeric column's nearly constant value, and the rows that lack a categorical
+    # value. If they are few, sums over the column would single them out.
     departures = RowTally(minimum, read_row)
     usual = _find_usual_values(table, minimum) if minimum > 1 else None
     first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
@@ -123,15 +128,20 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
                     and minimum == 1
                     and is_folded(config, name)
                 ):
-                    # Every site lists the value into which `fold` merges rare ones,
-                    # whether it occurs or not, and no sum singles out its rows.
+                    # The setting `fold` merges rare categories into the value `OTHER`.
+                    # Every site lists that value whether it occurs or not, so it
+                    # reveals nothing. A `minimum` of 1 means that the model is trained
+                    # by gradients, and sends no sums by category either. So the value's
+                    # rows need no count.
                     continue
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
             if name in layout.categories and is_used[missing].any():
                 departures.add(name, rows[missing[is_used[missing]]])
 
-    # A set is named by a key of `ADVICE`, a feature's index, or a column and its value.
+    # The name of a set of rows says what it is. A key of `ADVICE` names the training or
+    # held-out rows or those of an update, an integer the rows behind a feature's mean,
+    # and a pair the rows in which a column has one value.
     small, where = tally.list_small(), f"`{config.files}`"
     for cell in sorted(small, key=lambda cell: cell not in ADVICE):
         if cell in ADVICE:
@@ -157,12 +167,16 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
 
 
 def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a `where` that differs from a simpler one in only a few rows of a site.
+    """Refuses a filter that differs from a simpler one in only a few rows of a site.
 
+    The filter is the setting `where`, a list of conditions that a row must meet.
     Someone could run the scheme with both filters, and the difference of the two runs'
-    sums would be the sums of those rows. Under `privacy` the noise covers that, and a
-    refusal would itself reveal an outlier. Only conditions with `among` are checked
-    then, since the other sites learn which of their values occur.
+    sums would be the sums of those few rows.
+
+    With differential privacy, the noise hides that difference, and a refusal would
+    itself reveal an outlier. The only conditions that are checked then are those with
+    `among`, which lists values of a column, since the other sites learn which of those
+    values occur.
     """
     is_private = table.options.is_private
     cohort, partition, start = table.cohort, table.config.partition, 0
@@ -206,13 +220,16 @@ def _iter_differences(
         decides = (num_failures == failures[index]) & ~has_gap
         yield f"{name} alone leaves out", decides & failures[index]
         is_listed = failures[index] == condition.exclude
-        # Keeping only these rows saves a search of the whole block for each value.
+        # The loop below searches only the rows that have one of the listed values,
+        # which is faster than searching the whole block for each value.
         listed = block.keep(is_listed)
         for value in condition.values if isinstance(condition, Among) else ():
             has_value = is_listed.copy()
             has_value[is_listed] = mark_values(listed, condition.column, [value])
             subject = f"the value `{format_value(value)}` of {name}"
-            yield f"{subject} occurs in", has_value  # Others learn whether it does.
+            # The other sites learn whether the value occurs here, so it must not occur
+            # in only a few rows.
+            yield f"{subject} occurs in", has_value
             yield f"{subject} decides on", has_value & decides
 
 
@@ -220,7 +237,8 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
     """Refuses a weighted mean that is dominated by a few rows.
 
     The measure is Kish's effective sample size, which is 1 over the sum of the squares
-    of the rows' shares of the weight.
+    of the rows' shares of the total weight. Rounded to a whole number, it must reach
+    the policy's minimum of rows.
     """
     totals, squares = np.array(table.stats.counts), np.zeros(table.layout.numeric_width)
     for block, _, is_train, _ in _iter_blocks(table):
@@ -234,7 +252,10 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
 
 
 def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
-    """Applies `find_usual_values` to the first training rows of a table."""
+    """Returns each numeric feature's most common value in the first training rows.
+
+    If all but fewer than `min_rows` rows of the table share a value, it is this one.
+    """
     head = np.empty((0, table.layout.numeric_width))
     for block, _, is_train, counts in _iter_blocks(table):
         head = np.vstack([head, read_features(block, table.layout)[is_train & counts]])
@@ -259,9 +280,10 @@ def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any,
 def _group_rows(
     block: RowBlock, name: str, folding: Table | None = None
 ) -> tuple[Integers, Iterator[Any]]:
-    """Returns the rows that lack a column, and each of its values with its rows.
+    """Returns the rows with no value in a column, and each value with its rows.
 
-    If `folding` is given, the values that its `fold` names are first merged into one.
+    If `folding` is given, the values that its setting `fold` selects are first merged
+    into one.
     """
     with block.wrap_errors(name):
         column = read_strings(block.read_column(name))

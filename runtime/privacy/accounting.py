@@ -4,9 +4,9 @@ The library `dp-accounting` computes epsilon from the noise, by composing the pr
 loss distributions (PLD) of all steps. This module searches for the noise, *sigma*,
 which is the standard deviation as a multiple of the clipping norm.
 
-The guarantee compares two data sets that differ in one row, which is blank in one of
-them. Both have the same number of rows, so that number is public and may set the rate
-of sampling.
+The guarantee compares two data sets that differ in one row, which one of them replaces
+with a blank row that adds nothing to a gradient. Both have the same number of rows, so
+that number is public and may set the rate of sampling.
 """
 
 import functools
@@ -18,12 +18,14 @@ from scipy.optimize import brentq
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import format_extra_command
 
-# The search for the noise moves in the logarithm of sigma. Whatever the accountant
-# answers, it ends at about 15 times less or 700 times more noise than its first guess.
+# The search for the noise moves in strides of the logarithm of sigma. The number of
+# strides is limited, so the search ends whatever epsilons the library's *accountant*
+# computes: at about 15 times less or 700 times more noise than the first guess.
 _STRIDE, _TOLERANCE = 0.4, 2e-3
 _MAX_STRIDES_DOWN, _MAX_STRIDES_UP = 6, 16
-# The guarantee may fail with probability delta. The search lowers delta to at most this
-# share of the number of times that a run is expected to sample one row.
+# The guarantee may fail with probability delta, which must be small beside the chance
+# that a row is sampled at all. So the search limits delta to this factor times the
+# expected number of samples that contain a given row.
 MAX_EXPOSED_SHARE = 0.1
 
 
@@ -33,7 +35,8 @@ class Mechanism(NamedTuple):
     Attributes:
         num_rows: The rows that are sampled from.
         expected: The mean size of a Poisson sample, which takes each row independently.
-        room: The size to which a larger sample is thinned at random.
+        room: The largest size of a sample. A larger one loses rows at random until it
+            has this size.
         steps: The number of samples, each of which gives one noisy sum.
     """
 
@@ -62,7 +65,9 @@ def compute_epsilon(
     library, (num_rows, expected, room, steps) = import_accounting(), mechanism
     accountant = library.pld.PLDAccountant(
         library.NeighboringRelation.REPLACE_SPECIAL,
-        # The excess grows with the steps and with the square of this interval.
+        # The accountant rounds privacy losses to a grid with this spacing, and so
+        # overestimates epsilon. That error grows with the number of steps and with the
+        # square of the spacing, so longer runs get a finer grid.
         value_discretization_interval=near / (50 * math.sqrt(steps)),
     )
     event = library.TruncatedSubsampledGaussianDpEvent(
@@ -76,18 +81,21 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
     """Returns nearly the smallest sigma that guarantees `epsilon` and `delta`.
 
     Raises:
-        SetupError: If the accountant confirms the promise for no amount of noise.
+        SetupError: If the accountant cannot confirm the guarantee for any amount of
+            noise.
 
     Example:
         >>> round(calibrate_sigma(Mechanism(1437, 128, 179, 300), 2.748, 1e-5), 2)
         2.5
     """
-    # If a row is less likely to be sampled than `delta`, the promise holds without any
-    # noise, although the sampled rows are then exposed. A smaller delta protects them
-    # too, and can only make the promise stronger.
+    # If a row is less likely to be sampled than `delta`, the guarantee holds without
+    # any noise, although the sampled rows are then exposed. A smaller delta protects
+    # them too, and can only make the guarantee stronger.
     rate = mechanism.expected / mechanism.num_rows
     strict = min(delta, MAX_EXPOSED_SHARE * rate * mechanism.steps)
-    # Such a run needs little noise, for which the accountant's fine grid takes minutes.
+    # A run whose delta was lowered samples so few rows that it needs little noise. With
+    # little noise, a fine grid takes the accountant minutes, so the grid is chosen as
+    # for an epsilon of at least 1.
     near = epsilon if strict == delta else max(epsilon, 1.0)
     excesses: dict[float, float] = {}
 
@@ -100,8 +108,9 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
             excesses[log_sigma] = math.log(min(max(found / epsilon, 1e-9), 1e9))
         return excesses[log_sigma]
 
-    # The accountant takes long for a sigma that is far too small, so begin with the
-    # Gaussian limit of many steps (Bu et al., arXiv 1911.11607).
+    # The accountant takes long for a sigma that is far too small, so the first guess
+    # comes from a closed formula that holds in the limit of many steps (Bu et al.,
+    # arXiv 1911.11607).
     root = math.sqrt(2 * math.log(1 / strict))
     mu = math.sqrt(root**2 + 2 * epsilon) - root
     low = high = guess = -math.log(math.log1p(mu**2 / (rate**2 * mechanism.steps))) / 2
@@ -114,7 +123,7 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
         low, high = high, high + _STRIDE
     while find_excess(low) <= 0:
         if low < guess - _MAX_STRIDES_DOWN * _STRIDE:
-            return math.exp(low)  # More noise than is needed keeps the promise too.
+            return math.exp(low)  # More noise than is needed meets the guarantee too.
         low, high = low - _STRIDE, low
     brentq(find_excess, low, high, xtol=_TOLERANCE)
     return math.exp(min(x for x, excess in excesses.items() if excess <= 0))

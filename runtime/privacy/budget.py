@@ -3,10 +3,11 @@
 The noise is calibrated for a fixed number of *draws*, each of which is one secret
 sample. A step that is repeated needs a new draw, so a run has some spare ones. Every
 draw is counted on disk before it is made, and a crash can therefore only count too
-many. The count falls again only by draws that have influenced nothing. The files that
+many. A draw is taken off the count again only if no step has used it. The files that
 keep the count are the *ledgers* of `ledger.py`: one in the run's directory, and one
-beside each policy that applies. Each *part* of a batch, which `sampling.py` defines,
-has a count of its own.
+beside each policy that applies. A batch consists of *parts*, each of which some devices
+of one process sample from their own slice of the rows (`sampling.py`). Each part has a
+count of its own.
 """
 
 import contextlib
@@ -38,9 +39,12 @@ from diamond.runtime.storage.run_layout import LEDGER_FILE, PRIVACY_FILE, RunDir
 from diamond.runtime.system.notes import as_warning
 
 # A run has spare steps beyond its length, for those that a crash or a rollback repeats.
-# This share of them costs about 2 % more noise.
+# They are this share of its length, and at least `MIN_SPARE`. Calibrating for 5 % more
+# steps takes about 2 % more noise.
 SPARE_SHARE, MIN_SPARE = 0.05, 5
-# One write to the ledgers reserves this share of all draws, which a kill may waste.
+# To avoid a write at every step, each write to the ledgers *reserves* this share of all
+# draws, by counting them in advance. If the process is killed, the unused ones among
+# them are lost.
 STEPS_PER_WRITE = 1 / 1000
 # The ledgers store `Sampling.max_sample` under this name.
 _MAX_SAMPLE = "padded rows of a part"
@@ -61,7 +65,8 @@ def locate_budget(traffic_ledger: Path) -> Path:
     """Returns the file of a policy's privacy budget, given that of its sent bytes."""
     if traffic_ledger.name == LEDGER_FILE:
         return traffic_ledger.with_name(PRIVACY_FILE)
-    # Links to one policy, as from the folder of each study, share its budget.
+    # Symbolic links are resolved, so that all links to one policy file, such as one in
+    # the folder of each study, share a single budget.
     return Path(f"{traffic_ledger.with_suffix('').resolve()}.budget")
 
 
@@ -70,8 +75,8 @@ def check_budgets(
 ) -> None:
     """Raises `SetupError` unless the policies' budgets have room for this run.
 
-    Nothing is booked yet. `policies` are keyed by the path of their ledger of sent
-    bytes, and `note` is told how much other runs have spent.
+    Nothing is written to the ledgers yet. `policies` are keyed by the path of their
+    ledger of sent bytes, and `note` is told how much other runs have spent.
     """
     if (privacy := scheme.train.privacy) is None:
         if keeps_evaluations(policies.values()):
@@ -99,7 +104,9 @@ class Budget:
     """Counts a run's draws in several ledgers, any of which can refuse one.
 
     Args:
-        name: The run's random name, which a copy of its directory shares.
+        name: The random name under which the ledgers count the run. A copy of the run's
+            directory has the same name, so a policy's ledger counts the draws of both
+            together.
         booking: The epsilon, delta and steps that the run may spend.
         ledgers: The files that keep the count, each with its policy if it has one.
     """
@@ -127,16 +134,18 @@ class Budget:
             self._reserved.subtract(parts)
 
     def refund(self, parts: range, count: int) -> None:
-        """Takes `count` unused draws of each part, and the reserve, off the count.
+        """Takes the draws that no step has used off the counts in the ledgers.
 
-        This is sound, since a reserved draw was never made, and an unused one is
-        discarded with its batch. The samples and the noise of all other draws are
-        independent of it. A draw that a step has begun with, or whose reading failed,
-        is never refunded.
+        These are the draws that were reserved but never made, and `count` draws of each
+        part whose batches were read ahead and then discarded. Refunding them costs no
+        privacy, since the samples and the noise of all other draws are independent of
+        them. A draw that a step has begun with, or whose reading failed, is never
+        refunded.
         """
         with self._lock:
             unused = self._reserved + Counter(dict.fromkeys(parts, count))
-            # The reserve goes first, so that no later draw can rely on a refunded one.
+            # The reserved draws are forgotten before the ledgers change. Otherwise a
+            # later step could use one that the ledgers no longer count.
             self._reserved.clear()
             for path in self._ledgers if unused else ():
                 # A ledger that cannot be written counts too many, which is safe.
@@ -174,9 +183,10 @@ def _count_reserved(booking: Booking) -> int:
 
 
 def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
-    """Returns the sampling with the limit on a sample's size that was booked."""
-    # In some stored runs, the booked limit includes the padding, whose size depends on
-    # `accumulate`.
+    """Returns `sampling` with the largest sample size that the ledger records."""
+    # A resumed run keeps the limit for which its noise was calibrated. In some stored
+    # runs, that limit includes the rows that pad a sample to a whole number of
+    # microbatches, so it may not fit under another setting of `accumulate`.
     max_sample = booked.sampling.get(_MAX_SAMPLE, sampling.max_sample)
     if max_sample > sampling.room:
         raise SetupError(
@@ -193,7 +203,8 @@ def _check_unchanged(booked: Booking, wanted: Booking) -> None:
         {"epsilon": x.epsilon, "delta": x.delta, "steps": x.steps, **x.sampling}
         for x in (booked, wanted)
     )
-    # A process knows only the rows of its own sites, so only common names are compared.
+    # A process knows the numbers of rows only of its own sites, so the two bookings may
+    # list different sites. Only the entries that both have are compared.
     for name in filter(before.__contains__, after):
         if before[name] != after[name]:
             raise SetupError(
@@ -211,7 +222,8 @@ def _list_numbers(
 ) -> dict[str, Any]:
     """Returns the numbers on which the noise depends, and which must not change.
 
-    The rows of other sites are not among them, as those may come or change their data.
+    The numbers of rows at other sites are left out, since those sites may join later or
+    change their data.
     """
     numbers: dict[str, Any] = {
         "examples in a part of a batch": sampling.batch / sampling.num_parts,
@@ -220,6 +232,7 @@ def _list_numbers(
     for site in _list_sites(data):
         numbers[f"rows of site {site}"] = sampling.site_rows[site]
     # If a site resumed under another number, the count of its draws would start anew.
+    # So the site's number is among those that must not change.
     if num_processes == 1:
         numbers["first site"] = _list_sites(data)[0]
     return numbers
@@ -249,7 +262,8 @@ def open_batches(
         is_served: Whether this is one site, which trains in a coordinator's rounds.
 
     Raises:
-        SetupError: If going on would break a promise of the run or of a policy.
+        SetupError: If training would exceed a policy's budget, or break the run's
+            guarantee of privacy.
     """
     check_budgets(scheme, run.path, policies)
     path, saved_step = run.path / PRIVACY_FILE, max(run.list_saved_steps(), default=0)
@@ -291,12 +305,15 @@ def open_batches(
         ledger.runs = {name: wanted}
         ledger.promise = make_promise(scheme, policies.values(), ledger.promise)
     _describe_budget(data, sampling, wanted, note)
-    if not is_served:  # A site has been told before it gave its consent.
+    # A site that joins a coordinator was already shown these figures when it was asked
+    # to take part.
+    if not is_served:
         _describe_spending(name, wanted, policies, note)
     if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
         note(advice)
-    # The run's own file comes last, so that a policy's refusal leaves it unused.
-    # The scheme's policy may name that file by another path, and must not count twice.
+    # The run's own ledger is charged last, so that it counts no draw that a policy's
+    # ledger refuses. A policy inside the scheme uses that same file, perhaps by another
+    # path, so the paths are resolved to keep a draw from counting twice.
     ledgers: dict[Path, Policy | None] = {
         locate_budget(x).resolve(): p for x, p in policies.items()
     }
@@ -317,7 +334,10 @@ def describe_noise(sampling: Sampling, data: Dataset, steps: int) -> str:
 
 
 def warn_of_delta(sampling: Sampling | None) -> list[str]:
-    """Returns a line if `delta` is so large that the promise says little."""
+    """Returns a warning if `delta` is at least 1/N for a site with N rows.
+
+    With such a delta, even a run that published some rows would meet the guarantee.
+    """
     if sampling is None or sampling.privacy.delta * max(sampling.site_rows) < 1:
         return []
     return [
@@ -364,9 +384,10 @@ def _advise_on_crashes(
             f"repeated steps have used so much of the budget that the run "
             f"stops at step {last_step:,}: to end there in order, set `steps` to it"
         )
-    # The worst crash comes just before a checkpoint is complete. A run without a
-    # coordinator has then read some batches ahead. Sites with a coordinator save only
-    # between rounds, and have already begun the next round.
+    # A crash wastes the most draws just before a checkpoint is complete: those of all
+    # steps since the previous checkpoint, and those made in advance. A run without a
+    # coordinator has read some batches ahead. Sites with a coordinator save only
+    # between rounds, and by then have begun the next round.
     period, ahead = 1, DEFAULT_DEPTH
     if is_served:
         outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]

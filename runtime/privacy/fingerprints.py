@@ -1,13 +1,15 @@
 """Gives private data a fingerprint that singles out neither a file nor a row.
 
 A run recognizes its data by a digest of each file, under the file's name, and by a
-checksum of each block that it has read. Under `privacy`, these would reveal more than
-differential privacy allows. A file may be one person's and bear their record number, a
-block may be one row, and the blocks that have been read are the secret sample.
+checksum of each block that it has read. In a run with the setting `privacy`, these
+would reveal more than differential privacy allows. A file may hold one person's data
+and be named after their record number, a block may be one row, and the list of blocks
+that have been read would give away which rows were sampled, which must stay secret.
 
 So all of them are merged into one digest for the data, or for each site with files of
 its own, before anything is stored or sent to another process. That digest covers every
-row, whether it is sampled or not, and can confirm a guess only of all rows together.
+row, whether it is sampled or not, so someone could use it to confirm a guess of the
+whole data, but not a guess of one row or file.
 """
 
 import hashlib
@@ -33,7 +35,8 @@ def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
     """Returns the data with one digest in place of those of its files and blocks.
 
     Args:
-        data: Examples that can be read by number, or sites that have such examples.
+        data: A dataset whose examples can be read by index, or one that joins such
+            datasets of several sites.
         root: The directory of the data, whose cache remembers large files' digests.
         log: A function that is told when a large file has to be read to its end.
 
@@ -63,7 +66,9 @@ def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
 def _merge(fingerprint: Fingerprint, key: str, root: Path, log: LogFn) -> Fingerprint:
     """Replaces all digests of contents by one, which is stored under `key`."""
     contents = {k: x for k, x in fingerprint.digests.items() if CONTENTS_KEY in k}
-    if not contents:  # A coordinator plans with made-up data.
+    # A coordinator has only placeholder data of the right shapes, which has no digests
+    # to merge.
+    if not contents:
         return fingerprint
     blocks = [_digest_blocks(file, root, log) for file in fingerprint.files.values()]
     digest = hashlib.sha256(json.dumps([contents, blocks]).encode()).hexdigest()
@@ -74,7 +79,9 @@ def _merge(fingerprint: Fingerprint, key: str, root: Path, log: LogFn) -> Finger
 
 def _digest_blocks(file: BlockChecksums, root: Path, log: LogFn) -> str:
     """Returns a digest of the checksums of all of a file's blocks."""
-    if not isinstance(file, BlockFile):  # A private table has been read into memory.
+    # Under `privacy`, a table has been read whole, so all its checksums are known
+    # already.
+    if not isinstance(file, BlockFile):
         return hashlib.sha256(file.checksums.tobytes()).hexdigest()
     version = str(file.path), *stat_file(file.path)
 

@@ -3,7 +3,8 @@
 In Hugging Face's `transformers`, the labels of a language model are a copy of the
 inputs, and the model shifts them by one position. Diamond's targets are already the
 next tokens, so such labels are shifted when they are read. Diamond's models also take
-no mask, so padding is moved or marked instead.
+no mask, so the mask is applied here: a language model gets each row's padding moved to
+the row's end, and a classifier gets -1 in place of each padding token.
 """
 
 from typing import Any
@@ -32,18 +33,20 @@ def align_tokens(
     """
     model, loss, log = options.model, options.loss, options.log
     has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
-    # A user's loss may shift and mask in its own way.
+    # A user's own loss may shift and mask the targets itself, so a language model's
+    # arrays are changed only under the built-in `cross_entropy`.
     is_known = isinstance(loss, CrossEntropy) or x.shape != y.shape
     if not (has_tokens and is_known and isinstance(model, Transformer | Imported)):
         if mask is not None:
             log(as_warning(f"the model does not get `{MASK}`: use `diamond.dataset`"))
         return x, y
     if mask is not None and mask.shape == (len(x), x.shape[1] + 1):
-        # The mask belongs to the tokens as they were before the user shifted them.
+        # The user has cut the inputs and the targets from rows that are one token
+        # longer, and the mask is that of those rows. The inputs lack their last token.
         mask = mask[:, :-1]
     if mask is not None and (mask.shape != x.shape or not np.isin(mask, (0, 1)).all()):
         raise DataError(f"`{MASK}` must have a 0 or a 1 for each token of the inputs")
-    if x.shape != y.shape:  # An imported classifier takes -1 for padding.
+    if x.shape != y.shape:  # A classifier from `diamondc import` takes -1 for padding.
         return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     shifts = _needs_shift(x, y, name, ignore, log, options.is_private)
@@ -68,7 +71,8 @@ def _needs_shift(
 ) -> bool:
     """Returns whether the targets are `labels` that still have to be shifted.
 
-    The values decide, since some users have shifted their `labels` themselves.
+    Some users have shifted their `labels` themselves, so the name is not enough. Labels
+    are shifted only if most of them equal the input token at their own position.
     """
     is_lazy = isinstance(y, BlockRows)
     if is_lazy or isinstance(x, BlockRows):
@@ -76,9 +80,10 @@ def _needs_shift(
     counts = (y >= 0) & (y != ignore)
     same, following = counts & (y == x), (counts & (y == np.roll(x, -1, 1)))[:, :-1]
     are_inputs = same.sum() > counts.sum() / 2 and same[:, :-1].sum() > following.sum()
-    # Labels may differ from the inputs by one token value, such as an end token in
-    # place of padding. More differences mean that the model is to learn them, as in
-    # masked language modelling.
+    # Labels still count as a copy of the inputs if all those that differ have one
+    # value, such as an end token in place of padding. Several such values mean that the
+    # model is to restore hidden tokens, as in masked language modelling, and then
+    # nothing is shifted.
     if name != LABELS or not are_inputs or len(np.unique(y[counts & ~same])) > 1:
         if is_private and name == LABELS and _is_close_call(y, counts, same, following):
             raise DataError(
@@ -103,10 +108,11 @@ def _needs_shift(
 
 
 def _is_close_call(y: Any, counts: Any, same: Any, following: Any) -> bool:
-    """Returns whether labels that are not shifted might be, if one row were replaced.
+    """Returns whether replacing one row could tip the decision towards shifting.
 
-    A private run refuses such labels. Two data sets that differ in one row, and that
-    it both accepts, are then shifted alike.
+    A differentially private run refuses labels that are so close to being shifted,
+    since one row must not decide how all the others are read. If the run accepts two
+    data sets that differ in one row, it therefore shifts both or neither.
 
     Args:
         y: The labels, `[rows, tokens]`.
@@ -114,12 +120,15 @@ def _is_close_call(y: Any, counts: Any, same: Any, following: Any) -> bool:
         same: Marks those that equal their input.
         following: Marks those that equal the next input.
     """
-    # One row can add its length to one side of a comparison, and take it off the other.
+    # The decision compares counts of tokens. Replacing a row can raise one count and
+    # lower the other, each by the length of a row.
     margin = 2 * y.shape[1]
     may_be_inputs = (
         same.sum() + margin > counts.sum() / 2
         and same[:, :-1].sum() + margin > following.sum()
     )
-    # If both halves of the rows have several changed labels, no one row has them all.
+    # Labels that differ from their inputs prevent the shift if they have several
+    # values. If that holds for the even rows and also for the odd rows, it still holds
+    # after any one row is replaced.
     changed = (y[half::2][(counts & ~same)[half::2]] for half in (0, 1))
     return may_be_inputs and any(len(np.unique(values)) <= 1 for values in changed)

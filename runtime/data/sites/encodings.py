@@ -3,8 +3,9 @@
 Sites, the separate holders of data, exchange a *scan* of their files before training.
 This module handles the scans of images, text, chats and a plugin's data, and
 `tables/scans.py` those of tables. A scan here is `[digests, class names]`. The three
-digests cover the tokenizer, the separator of documents and the names of the columns,
-and must be equal at all sites. The classes of all sites are united and numbered anew.
+digests cover the tokenizer, the token that separates documents in a text, and the names
+of the columns, and must be equal at all sites. The classes of all sites are united and
+numbered anew.
 """
 
 import hashlib
@@ -33,7 +34,7 @@ from diamond.runtime.data.sites.partition import split_batch, to_rows
 from diamond.runtime.data.source import OpenSite, ScanFormat
 from diamond.runtime.failures import DataError
 
-_DIFFERENCES = (  # Each digest has a phrase for the error if it differs.
+_DIFFERENCES = (  # Each phrase is the error for one digest that differs.
     "has another tokenizer than site {}: give all sites the same file, and for "
     "`chats` the same template",
     "differs from site {} in whether the `separator` occurs inside a file: set "
@@ -96,12 +97,16 @@ def agree(
 ) -> OpenSite:
     """Returns a function that opens a local site with the classes of all sites.
 
-    `Source` in `data/source.py` describes the arguments.
+    `sites` has the data of this process's sites, and `scans` has a scan or None for
+    every site. `is_whole` is unused here, and belongs to the signature of
+    `Source.agree`.
     """
 
     def open_site(site: int, log: LogFn) -> Dataset:
         rows = to_rows(sites[site])
-        if isinstance(scheme.data, PluginData):  # A plugin's batch is the global one.
+        # A plugin states the batch size of all sites together, so it is divided among
+        # them.
+        if isinstance(scheme.data, PluginData):
             rows = replace(rows, batch_size=split_batch(rows.batch_size, len(scans)))
         return _adopt_encoding(rows, site, scans, log) if has_scans(scheme) else rows
 

@@ -31,12 +31,13 @@ def make_flow(
     """Returns a site's flow, without the counts that `is_withheld` keeps back.
 
     `counts` has the number of rows under each key of a flow. `events` yields arrays
-    with each training row's number of events, and nothing for a model without events.
+    with each training row's number of events, such as deaths in a survival model. It
+    yields nothing for a model that counts no events.
     """
     flow: Flow = {key: counts.get(key, 0) for key in KEYS}
     flow |= {"site": site, "read": sum(counts.values()), "events": None}
-    # Only these two counts can be too small here, since a policy refuses to run with
-    # too few used or held-out rows.
+    # Only these two counts of rows may have to be withheld. If the used or the held-out
+    # rows were too few, the policy would have refused the whole run.
     for key in ("filtered_out", "incomplete"):
         if is_withheld(counts.get(key, 0)):
             # The total is withheld too, since subtracting from it would give the count.
@@ -58,7 +59,7 @@ def check_flow(value: Any) -> list[Flow]:
 
 
 def read_flow(run_dir: Path) -> list[Flow]:
-    """Returns a record for each site of a run, or none if it has not counted rows.
+    """Returns the flow of each site, or an empty list if the run stored no flows.
 
     Raises:
         DataError: If the run's file is damaged.

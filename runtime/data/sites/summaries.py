@@ -1,9 +1,10 @@
 """Defines the *summary* that a site tells the others of its examples.
 
-A site is one holder of data. Its summary has counts and shapes, which decide the
-model's size. It goes either to the other processes of one JAX program, or to a
-coordinator that the sites connect to. It comes from another organization, so it is
-checked like any untrusted input.
+A site is one holder of data. Its summary has its numbers of examples and classes and
+the shapes of its arrays, from which the model's input and output sizes follow. The
+summary goes either to the other processes of one JAX program, or to a coordinator that
+the sites connect to. It comes from another organization, so it is checked like any
+untrusted input.
 """
 
 import dataclasses
@@ -46,12 +47,15 @@ _NUMERIC_TYPES += [np.dtype(code).name for code in "?bhiqBHIQefdg"]
 class SiteSummary(TypedDict):
     """A site's data as JSON. A coordinator stores it, so the keys cannot change."""
 
-    # The list has the `SiteCounts` of this site, or of all sites if they split one
-    # file. The counts by class are pairs, since JSON keys must be strings.
+    # The list has this site's numbers of training examples, of held-out examples, and
+    # of examples by class. If all sites take their shares from one file, it has an
+    # entry for each site. The counts by class are pairs, since JSON keys must be
+    # strings.
     counts: list[Any]
     classes: int | None
     shapes: dict[str, Any]  # Each array of a batch has its type and shape here.
-    # A table adds the flow of rows of the sites in `counts` (`flow.py`).
+    # For a table, this says how many rows each site in `counts` has read, left out and
+    # used (`flow.py`).
     flow: NotRequired[list[Flow]]
     # These two keys are sent only between the processes of one program, which compare
     # their files.
@@ -62,7 +66,8 @@ class SiteSummary(TypedDict):
     template: NotRequired[Any]
     preprocessing: NotRequired[str]
     columns: NotRequired[dict[str, Any]]
-    # This is the number of categorical columns that the model `clicks` hashes.
+    # This is the number of categorical columns whose values are hashed into the
+    # embedding tables of the built-in recommendation model, `clicks`.
     hashed: NotRequired[int]
 
 
@@ -110,7 +115,8 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
     Args:
         value: What a site has sent.
         keys: The optional keys that it must have.
-        num_sites: How many sites it may count, if not only itself.
+        num_sites: The number of sites. A summary has the counts of either one site or
+            all of them.
     """
     try:
         if len(check_flow(check_type(dict, value).get(FLOW, []))) > num_sites + 1:
@@ -121,8 +127,9 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
             raise ValueError("another number of sites")
         for num_train, num_held_out, by_class in value["counts"]:
             # Sites are weighted by their examples, so a count of 0 is refused. The
-            # exception is data from a Python function, which has no count and comes
-            # with a template.
+            # exception is data from a Python function, which has no count. It is
+            # recognized by its `template`, which describes the nested structure of its
+            # batches.
             if not check_count(num_train) and value.get("template") is None:
                 raise ValueError("no training examples")
             check_count(num_held_out)
@@ -155,10 +162,10 @@ def _is_batch(dtype: Any, shape: Any) -> bool:
 
 
 def combine(summaries: Sequence[SiteSummary]) -> tuple[list[SiteCounts], int | None]:
-    """Returns the counts in all summaries, and the number of classes over all."""
+    """Returns the counts in all summaries, and the largest number of classes."""
     rows = [row for summary in summaries for row in summary["counts"]]
     counts = [SiteCounts(a, b, dict(by_class)) for a, b, by_class in rows]
-    # A site may lack the highest classes.
+    # A site that has no examples of the last class indices reports too few classes.
     classes: list[Any] = [summary["classes"] for summary in summaries]
     return counts, None if None in classes else max(classes)
 
@@ -185,8 +192,8 @@ def combine_local_sites(
         summary["digests"] = dict(data.fingerprint.digests)
         summary["checksums"] = dict(data.fingerprint.checksums)
     combined = _combine_sites(datasets, summaries)
-    # File names are hidden only for a table, since the keys of other data name no file
-    # beyond those in the scheme.
+    # Only a table's digests are stored under the names of single files. Those of other
+    # data name no file that the scheme does not, so they have nothing to hide.
     for site, told in enumerate(summaries):
         if told and hides_file_names and isinstance(scheme.data, Table):
             told["digests"] = _number_files(told["digests"], scheme.data, site)
@@ -227,7 +234,7 @@ def coalesce(
         check: Raises a `ValueError` if a remote site's value is malformed.
 
     Raises:
-        DataError: If that is so. It names the site.
+        DataError: If a remote site's value is malformed. The error names the site.
     """
     values = list(own)
     for rank, sent in enumerate(by_process):
@@ -294,7 +301,9 @@ def _combine_sites(
     counts = [known.pop(0) if told else SiteCounts(0, 0, {}) for told in summaries]
     digests = merge_dicts(summary["digests"] for summary in available.values())
     checksums = merge_dicts(summary["checksums"] for summary in available.values())
-    # Only local files have block checksums. Preprocessing is the same at all sites.
+    # The checksums of a file's blocks are not sent, so only those of local files are
+    # known. All sites preprocess alike, so the first local site's settings serve for
+    # all.
     fingerprints = [data.fingerprint for data in datasets.values()]
     files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
     preprocessing = fingerprints[0].preprocessing

@@ -3,9 +3,10 @@
 A row has the input tokens `x` and the next tokens `y`. Outside the assistant's answers,
 `y` has a value that the loss ignores. Several short conversations may share one row.
 
-A conversation's last token predicts nothing. In a packed row, `SEPARATOR` takes its
-place in `x`, and the model lets no attention cross a separator. No real token could
-serve for this, since any may occur inside a conversation.
+A conversation's last token has no next token to predict, so it is not needed as an
+input. In a row with several conversations, `SEPARATOR` takes its place in `x`, and the
+model lets no attention cross a separator. No real token could serve for this, since any
+may occur inside a conversation.
 """
 
 import bisect
@@ -33,7 +34,9 @@ from diamond.runtime.hub.imported.folder import find_folder
 from diamond.runtime.system.notes import as_warning
 
 SEPARATOR = -1
-MAX_HELD_OUT = 2000  # A fraction in `held_out` selects at most this many conversations.
+# If the setting `held_out` is a fraction of the data, at most this many conversations
+# are held out.
+MAX_HELD_OUT = 2000
 NUM_CANDIDATES = 1024  # Each row is filled from a pool of this many conversations.
 
 
@@ -85,7 +88,9 @@ class ChatDataset(ArrayDataset):
     def unpack(self, count: int) -> ArrayDataset:
         """Returns up to `count` conversations of each split, each in a row of its own.
 
-        A policy uses this to count conversations, and not the rows that they share.
+        The splits are the training and the held-out data. A site's policy demands a
+        minimum number of examples, which must be counted in conversations and not in
+        packed rows.
         """
         rows: list[Any] = []
         for part in (self.train_rows, self.held_out_rows):
@@ -158,13 +163,14 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
         log(warning)
-    # Packing needs the built-in transformer, whose learned positions would not start
-    # anew with each conversation. Under `privacy`, one conversation must not influence
-    # which rows the others are in.
+    # Only the built-in transformer stops attention at a separator. It cannot pack with
+    # learned position embeddings, since those would not start anew with each
+    # conversation. Differential privacy (`privacy`) rules out packing too, since one
+    # conversation must not influence which rows the others are in.
     packs = config.pack and not options.is_private
     packs = packs and isinstance(model, Transformer) and model.positions != "learned"
     rows = _pack(source, train, context * packs)
-    # With a row for each, the conversations may still fill a batch.
+    # If the packed rows are too few for one batch, each conversation gets its own row.
     if len(rows) < config.batch:
         rows = _pack(source, train, 0)
     num_rows, mean_length = len(rows), source.lengths[train].sum() / len(rows)

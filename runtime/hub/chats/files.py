@@ -39,8 +39,8 @@ class Chat(NamedTuple):
         turns: The messages, each with its `role` and `content`.
         tools: The descriptions of the functions that the assistant may call, if any.
         answers: The indices of the messages that the model should learn to write.
-        unread_fields: The names of the record's other fields, of which the user is
-            told.
+        unread_fields: The names of the record's other fields. They are ignored, and a
+            note lists them for the user.
     """
 
     place: str
@@ -58,7 +58,8 @@ def read_chats(path: Path) -> Iterator[Chat]:
             place = f"{path}, {position}"
             try:
                 chat = _parse_chat(place, _parse_json(record, "it"))
-                # Encoding finds invalid text now, while its place is known.
+                # Encoding to UTF-8 fails for invalid text. It is tried here, where the
+                # error can still name the file and the line.
                 json.dumps(chat[1:], ensure_ascii=False).encode()
                 yield chat
             except UnicodeError:
@@ -106,7 +107,8 @@ def _read_records(path: Path) -> Iterator[tuple[str, Any]]:
 def _drop_nulls(value: Any) -> Any:
     """Removes the null fields of all objects, which a template would otherwise print.
 
-    Parquet gives each object of a column the keys of all the others, with null values.
+    All objects in a Parquet column have the same keys, so a key that only some messages
+    use is null in the others.
     """
     if isinstance(value, dict):
         return {key: _drop_nulls(x) for key, x in value.items() if x is not None}
@@ -116,7 +118,9 @@ def _drop_nulls(value: Any) -> Any:
 def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Builds a JSON object, and refuses one that has a key twice.
 
-    If the `}, {` between two messages is missing, the first would otherwise be lost.
+    If the `}, {` between two messages is missing, they become one object with repeated
+    keys. Python's parser would keep the last values, and silently lose the first
+    message.
     """
     if len(fields := dict(pairs)) < len(pairs):
         [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
@@ -204,7 +208,9 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
         calls = calls if isinstance(calls, list) else [calls]
         turn["tool_calls"] = [{"type": "function", "function": x} for x in calls]
     if isinstance(content, list):
-        with contextlib.suppress(TypeError, KeyError):  # An image is refused below.
+        # A part without text, such as an image, leaves `content` a list, which is
+        # refused below.
+        with contextlib.suppress(TypeError, KeyError):
             content = "".join(part["text"] for part in content)
     if not isinstance(content, str):
         raise ValueError(f"the `content` of {name} is missing, or is not text")
@@ -215,7 +221,7 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
         match call:
             case {"function": {"name": str()} as used} | ({"name": str()} as used):
                 # OpenAI's files have the arguments as JSON text, which a template would
-                # quote a second time.
+                # quote a second time. So the text is parsed here.
                 subject = f"`arguments` of {name}"
                 used["arguments"] = _parse_json(used.get("arguments"), subject) or {}
             case _:

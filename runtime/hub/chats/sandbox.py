@@ -27,8 +27,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 MAX_SECONDS = 10  # One conversation may take this much processor time.
 MAX_BYTES = 2**30
 MAX_CHARACTERS = 2**22
-# Some templates write today's date, with which a run could not resume tomorrow. They
-# get this date instead, which is the default in Llama 3's template.
+# Some templates write today's date. The data would then be different tomorrow, and the
+# run could not resume on it. So templates get this date instead, which is the default
+# in Llama 3's template.
 DATE = datetime.datetime(2024, 7, 26)
 MARK = f"M{os.urandom(12).hex()}"  # This text occurs in no conversation.
 # Some templates mark the answers themselves, with blocks `{% generation %}`.
@@ -64,7 +65,8 @@ class Renderer:
     """Turns conversations into text, and finds the assistant's answers in that text.
 
     Args:
-        sources: The template for conversations without tools, and that for the others.
+        sources: Two templates: one for conversations without tools, and one for
+            conversations with tools.
         variables: Special tokens by name, such as `bos_token`.
         end_tokens: The tokens that could end an answer.
     """
@@ -75,11 +77,16 @@ class Renderer:
         self.sources, self.variables = sources, variables | {"documents": None}
         self.has_marks = any(map(GENERATION_TAG.search, sources))
         tokens = "|".join(map(re.escape, end_tokens)) or "$"
-        eos = re.escape(variables.get("eos_token", ""))  # Cohere ends with two tokens.
+        # Cohere's templates write `eos_token` after the token that ends an answer, so
+        # the pattern allows both.
+        eos = re.escape(variables.get("eos_token", ""))
         self.ending = re.compile(rf"\s*({tokens})({eos})?|")
 
     def render(self, turns: Any, tools: Any, asks: bool = False, mark: str = "") -> str:
-        """Returns a conversation's text. If `asks`, it ends by prompting an answer."""
+        """Returns a conversation's text.
+
+        If `asks` is true, the text ends with the opening of the assistant's next turn.
+        """
         text: str = _compile(self.sources[bool(tools)], mark).render(
             self.variables, messages=turns, tools=tools, add_generation_prompt=asks
         )
@@ -91,8 +98,9 @@ class Renderer:
     def locate(self, turns: Any, tools: Any, answers: list[int]) -> tuple[str, Any]:
         """Returns the text, and where in it each message of `answers` starts and stops.
 
-        The template's own marks are used if it has any, and all answers are to be
-        learned.
+        A template's `{% generation %}` blocks mark all answers alike, so they are used
+        only if `answers` includes every message of the assistant. Otherwise each answer
+        is located by comparing renderings.
         """
         text, bounds = self.render(turns, tools), [0]
         num_answers = sum(turn["role"] == "assistant" for turn in turns)
@@ -109,8 +117,9 @@ class Renderer:
                 )
         spans = list(zip(bounds[1::2], bounds[2::2], strict=True))
         for call in (x for i in answers for x in turns[i].get("tool_calls", ())):
-            # The template must write each tool call. An answer may also mention the
-            # tool, so the call is rendered once more with `MARK` as its name.
+            # The template must write each tool call. Finding the tool's name would not
+            # prove that, since an answer may also mention it. So the call is rendered
+            # once more with `MARK` as its name, and `MARK` must appear.
             used = call.get("function", call)
             name, used["name"] = used["name"], MARK
             is_written = MARK in self.render(turns, tools)
@@ -122,22 +131,25 @@ class Renderer:
     def _locate_answer(
         self, turns: Any, tools: Any, index: int, text: str
     ) -> tuple[int, int]:
-        """Returns where message `index` starts and stops in `text`, or -1 as the stop.
+        """Returns where message `index` starts and stops in `text`.
 
-        The text is compared with renderings of changed conversations. A search for the
-        answer's words could be misled by another message that quotes them.
+        The stop is -1 if the message cannot be located. The text is compared with
+        renderings of changed conversations. A search for the answer's words could be
+        misled by another message that quotes them.
         """
         prompt = self.render(turns[:index], tools, True) if index else MARK
         start = len(prompt) if text.startswith(prompt) else -1
-        # A template may need a tool call to write the tool's result, so a message with
-        # calls is located without replacing it, if possible.
+        # The code further below replaces the message with a mark. That would remove its
+        # tool calls, which a template may need in order to write the tool's result. So
+        # for such a message, the conversation is first rendered up to and including the
+        # message, to see where that text ends.
         if start >= 0 and "tool_calls" in turns[index]:
             head = self.render(turns[: index + 1], tools).rstrip()
             if text.startswith(head):
                 return start, len(head)
         # The templates of Qwen 3 and Mistral write a message differently once others
         # follow it. So the whole conversation is rendered, with a mark in place of this
-        # answer.
+        # answer. The text before and after the mark shows where the answer lies.
         probe = [*turns]
         probe[index] = {"role": "assistant", "content": MARK}
         before, mark, after = self.render(probe, tools).partition(MARK)
@@ -149,7 +161,8 @@ class Renderer:
 
 def serve() -> None:
     """Answers calls until the input ends."""
-    # macOS refuses this limit, and so does a system that already has a lower one.
+    # macOS refuses this limit, and so does a system that already has a lower one. The
+    # process then runs without setting it.
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_AS, (MAX_BYTES, MAX_BYTES))
     renderer = Renderer(*json.loads(input()))

@@ -20,8 +20,9 @@ TEMPLATE = "chat_template.jinja"
 FOR_TOOLS = "additional_chat_templates/tool_use.jinja"
 SETTINGS = "chat_template.json", "special_tokens_map.json", "tokenizer_config.json"
 FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
-# `template = plain` selects this template. It suits a model that was never trained on
-# conversations, and so has no special tokens for roles.
+# The setting `template = plain` of a scheme's `data chats` block selects this template.
+# It suits a model that was never trained on conversations, and so has no special tokens
+# for roles.
 PLAIN = b"""{{ bos_token }}{% for m in messages %}{{ m.role | capitalize }}:
 {{ m.content }}{{ eos_token if m.role == 'assistant' }}
 {% endfor %}{{ 'Assistant:\n' if add_generation_prompt }}"""
@@ -73,9 +74,13 @@ class ChatTemplate:
         return str(text)
 
     def call(self, calls: Sequence[Sequence[Any]]) -> list[Any]:
-        """Returns `[result, error]` for each `(method, *arguments)` of `Renderer`."""
+        """Calls methods of `sandbox.Renderer` in the template's process.
+
+        Each call is `(method, *arguments)`, and yields one `[result, error]`.
+        """
         request = json.dumps(calls) + "\n"
-        # A call that is interrupted must not leave its replies to the next one.
+        # The process is kept for reuse only after all its replies have been read.
+        # Otherwise the next call could read the replies to an interrupted one.
         process, self._process = self._process, None
         if process is None:
             process = subprocess.Popen(
@@ -83,7 +88,7 @@ class ChatTemplate:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                start_new_session=True,  # Ctrl-C is for the caller.
+                start_new_session=True,  # Ctrl-C must not reach the child.
             )
             weakref.finalize(self, _stop, process)
             request = f"{self.definition}\n{request}"

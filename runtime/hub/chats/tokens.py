@@ -1,10 +1,10 @@
 """Tokenizes conversations a few at a time, and keeps the tokens in a cache on disk.
 
-The cache has two files, whose key is a digest of the data, the template, the tokenizer
-and the length of a row. `<key>.chats` has all tokens as int32. A token of an answer,
-which the model should learn to predict, is stored as `~token`, and so is negative.
-`<key>.json` has the first file's digest, each conversation's length, and the warnings
-for the user, which a later run repeats.
+The cache has two files, whose name `<key>` is a digest of the data, the template, the
+tokenizer and the length of a row. `<key>.chats` has all tokens as int32. A token of an
+answer, which the model should learn to predict, is stored as `~token`, and so is
+negative. `<key>.json` has the first file's digest, each conversation's length, and the
+warnings for the user, which a later run repeats.
 """
 
 import bisect
@@ -30,7 +30,9 @@ from diamond.runtime.hub.chats.template import ChatTemplate
 from diamond.runtime.storage import files
 from diamond.runtime.system.notes import as_warning, restore_note
 
-FORMAT = 2  # Raise it whenever the same files would give other tokens.
+# This number is part of the cache's key. Raise it whenever a change of the code gives
+# other tokens for the same files, so that old caches are not used.
+FORMAT = 2
 NUM_AT_ONCE, NUM_PER_REPORT = 100, 100_000
 WARNINGS = {
     "cut": "are longer than a row, and lose their end: raise `context` of `chats`",
@@ -50,7 +52,9 @@ class ChatEncoder:
     def __init__(self, model_files: Mapping[str, bytes], context: int) -> None:
         # `tokenizers` raises plain `Exception`.
         with as_data_error("the model's `tokenizer.json` is not valid", (Exception,)):
-            # The template adds special tokens, and a post-processor would trim offsets.
+            # The tokenizer's post-processor is turned off. The template already writes
+            # the special tokens, and a post-processor could also trim the tokens'
+            # character offsets, by which the answers are found.
             off = dict.fromkeys(("post_processor", "truncation", "padding"))
             settings = json.loads(model_files["tokenizer.json"]) | off
             self.tokenizer = Tokenizer.from_str(json.dumps(settings))
@@ -75,7 +79,8 @@ class ChatEncoder:
             ids, offsets = np.array(encoding.ids, np.int32), encoding.offsets
             tokens = ids.copy()
             for start, stop in spans:
-                # Nothing predicts the first token, so the search begins after it.
+                # The conversation's first token can never be a target, so the search
+                # for the answer's tokens begins at index 1.
                 first = bisect.bisect_right(offsets, start, 1, key=lambda x: x[1])
                 last = bisect.bisect_left(offsets, stop, key=lambda x: x[0])
                 tokens[first:last] = ~ids[first:last]

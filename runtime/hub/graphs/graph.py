@@ -18,7 +18,8 @@ from numpy.typing import NDArray
 # run. Likewise, `int` stands for PyTorch's int64 and becomes JAX's default integer.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
 KINDS = ("parameter", "frozen", "buffer", "constant")
-# A weight's role gives the names of its dims, by which it is sharded and adapted.
+# A weight's *role* is its layout in its layer. The role gives names to the weight's
+# dims, by which Diamond decides how to shard it and how to attach a LoRA adapter.
 # Further dims, such as those of a convolution's kernel, repeat the second name.
 ROLES = {
     # A weight without a role gets these names only if it is a matrix, as in an LSTM.
@@ -33,8 +34,10 @@ ROLES = {
 class Ref:
     """A reference to a value that a node may read.
 
-    Its `kind` is `node` for an earlier node's result, `input` or `constant`, and then
-    its `key` is an index. For the kind `tensor`, the key is a name in the `state_dict`.
+    Its `kind` is `node` for an earlier node's result, `input` for an argument of the
+    graph, or `constant` for one of the graph's constants. For these three, `key` is an
+    index. The kind `tensor` is a weight or buffer, whose key is its name in the
+    `state_dict`.
     """
 
     kind: str
@@ -75,7 +78,7 @@ class Graph:
     """A function of its inputs and of the model's tensors, as a list of operator calls.
 
     `updates` maps the name of each buffer that a call changes, such as a running mean,
-    to its next value.
+    to a reference to the buffer's value after the call.
     """
 
     inputs: Sequence[Input]

@@ -79,8 +79,8 @@ def parse_model(data: bytes) -> GraphModel:
         _require(version == FORMAT, f"it has format {version}: upgrade diamondc")
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
-        # Aliases must be unique too, or an export would write one over the tensor of
-        # the same name.
+        # An alias is a further name of a shared tensor. An export writes the tensor
+        # under each alias, which would overwrite any other tensor of that name.
         names = [*tensors, *(name for x in tensors.values() for name in x.aliases)]
         _limit(names, MAX_TENSORS, "tensors")
         _require(len(set(names)) == len(names), "two tensors have the same name")
@@ -164,7 +164,8 @@ def _read_shape(sizes: Any) -> tuple[int, ...]:
 
 
 def _read_name(name: Any) -> str:
-    # Names become attributes of modules and keys of checkpoints, and are printed.
+    # Names become attributes of modules and keys of checkpoints, and are printed. So
+    # they may hold only letters, digits, `_`, `-` and dots.
     _require(bool(_NAME.fullmatch(name)), f"{name!a:.60} is not a name")
     return str(name)
 

@@ -1,9 +1,9 @@
 """Runs the graph of a PyTorch model in JAX, node by node.
 
 Each node names an operator, whose *row* in the table of `operators/` is a JAX function.
-The loop over the nodes runs only while JAX traces, so the compiled program has no
-interpreter in it. Around each call, the interpreter chooses the precision, supplies
-random numbers, and applies LoRA adapters.
+This module, the *interpreter*, calls those functions in a loop. The loop runs only
+while JAX traces, so it costs nothing in the compiled program. Around each call, the
+interpreter chooses the precision, supplies random numbers, and applies LoRA adapters.
 
 A batch may be split over devices. `axes` names the axes of the device mesh over which
 batch statistics are then *pooled*, or averaged, so that batch normalization sees the
@@ -27,7 +27,8 @@ from diamond.runtime.hub.graphs.operators.table import (
 )
 from diamond.runtime.models.example_keys import make_shared_key
 
-# One operator's result may have this many values, for the global batch.
+# A graph file is not trusted, so an operator's result is limited to this many elements
+# for the batch of all devices, and to `MAX_RANK` dims.
 MAX_VALUES = 2**40
 MAX_RANK = 16
 
@@ -40,8 +41,9 @@ class LowRank(NamedTuple):
     b: jax.Array
 
 
-# `jit` caches the trace, so shape checks, planning and compilation share one. While JAX
-# traces, operators allocate no arrays, however large their results are.
+# `jit` caches the trace, so the graph is traced once for shape checks, planning and
+# compilation. Tracing also allocates no arrays, so an oversized result is refused
+# before it takes any memory.
 @functools.partial(jax.jit, static_argnames=("graph", "axes"), inline=True)
 def run_graph(
     graph: Graph,
@@ -87,8 +89,9 @@ class _Frame:
         self._key, self._axes = key, axes
         self._values = {"input": inputs, "tensor": tensors, "node": []}
         self._values["constant"] = [jnp.asarray(x) for x in graph.constants]
-        # These values depend on a weight that was rounded to bf16. Only their products
-        # run in bf16, so that others, such as rotary angles, keep their precision.
+        # This set holds the values that depend on a bf16 weight. Only matrix products
+        # of such values run in bf16. Other products, such as those that compute the
+        # angles of rotary position embeddings, keep their full precision.
         self._learned = {
             Ref("tensor", name)
             for name, x in tensors.items()
@@ -136,14 +139,16 @@ class _Frame:
         if "draw" in wanted:
             args["draw"] = self._make_draw(index, node.batch_dim)
         if "axes" in wanted:
-            # PyTorch writes instance norm as a batch norm with the examples among its
-            # channels. Those statistics belong to single examples, and are not pooled.
+            # PyTorch writes instance norm as a batch norm whose channels, in dim 1, are
+            # all channels of all examples. Those statistics belong to single examples,
+            # so they are not pooled.
             is_pooled = node.batch_dim not in (None, 1)
             args["axes"] = self._axes if is_pooled else ()
             self.pooled |= {ref} if is_pooled else set()
         weight = node.args.get("weight") if name == "linear" else None
         if weight and isinstance(x := self._values[weight.kind][weight.key], LowRank):
-            # Applying the factors in turn spares a gradient of the weight's size.
+            # The input is multiplied by LoRA's `a` and then by `b`. Forming `b @ a`
+            # first would need a gradient as large as the whole weight.
             args["weight"], a, b = self.read(list(x), dtype)
             result = row(**args) + args["x"] @ a.T @ b.T
         else:
@@ -157,9 +162,10 @@ class _Frame:
     def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:
         """Returns the function by which the node at `index` draws random numbers.
 
-        Diamond's keys give each example, along the first dim, its own numbers, however
-        the batch is split over devices. So the batch dim is drawn first and then moved
-        into place. A draw without a batch dim is the same for all examples.
+        With Diamond's random keys, the first dim of a draw counts examples, and each
+        example gets the same numbers however the batch is split over devices. So the
+        numbers are drawn with the batch dim first, and that dim is then moved to
+        `batch_dim`. A draw without a batch dim is the same for all examples.
         """
         key = None
 

@@ -73,8 +73,9 @@ class GraphModule(PoolsVariables):
             if spec.role and isinstance(adapter, WeightAdapter):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
             tensors[name] = value
-        # An evaluation neither advances the key nor updates buffers. NNX would refuse
-        # such changes inside a JAX transformation that does not own the module.
+        # An evaluation neither advances the random key nor updates buffers. It may run
+        # inside a JAX transformation, such as `jit`, that the module was created
+        # outside of, and NNX refuses to change a module there.
         key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
         outputs, updates = run_graph(graph, inputs, tensors, key, self.pooled_axes)
         for name, value in () if self.deterministic else updates.items():

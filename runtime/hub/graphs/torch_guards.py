@@ -5,8 +5,8 @@ from that. A model that changes its gradients by other means would thus train
 differently without any error. Where possible, the guards rewrite such code: `no_grad`
 and `.data` become `detach`, and an assignment to a buffer becomes a write in place.
 They refuse backward hooks, custom `autograd.Function`s, and writes in place that
-autograd does not see. They warn of random numbers from outside PyTorch, which become
-constants.
+autograd does not see. They warn of random numbers from outside PyTorch, which the graph
+stores as constants and repeats at every step.
 """
 
 import contextlib
@@ -49,7 +49,8 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     with (
         _Gradients({id(x): traced[name] for name, x in originals.items()}),
         mock.patch.object(torch.autograd.Function, "apply", refuse),
-        # `nn.Transformer` reads the values of a mask, but only to choose a kernel.
+        # `nn.Transformer` reads the values of a mask, which tracing cannot do. It reads
+        # them only to choose a kernel, so that test is replaced.
         mock.patch(_DETECT_CAUSAL, lambda mask, is_causal, size: bool(is_causal)),
     ):
         yield
@@ -96,7 +97,9 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, traced: dict[int, Any]) -> None:
         self._traced = traced
         self._last_draw: Any = None
-        # These are the storages of the tensors that have gradients.
+        # These are the storages, or blocks of memory, of the tensors that have
+        # gradients. A view or a detached copy shares its storage, so writes through it
+        # are found too.
         self._learned: set[Any] = set()
 
     def __torch_function__(
@@ -119,14 +122,18 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             raise ValueError("no graph can hold a backward hook")
         if name == "detach_":
             raise ValueError("a graph loses `detach_()`: write `x = x.detach()`")
-        # LayerDrop skips a layer if `torch.rand([]) < rate`, and a graph cannot hold
-        # such a branch. At a rate of 0, the answer is known.
+        # LayerDrop, a regularizer in some transformers, skips a layer if
+        # `torch.rand([]) < rate`, and a graph cannot hold such a branch. At a rate of 0
+        # the comparison is always false, so False is returned and the model can be
+        # traced.
         is_draw = name in ("lt", "__lt__") and args[0] is self._last_draw
         if is_draw and isinstance(args[1], int | float) and args[1] <= 0:
             return False
         if torch.is_grad_enabled():
             result = function(*args, **kwargs)
-        else:  # The first argument may be written in place.
+        # Under `no_grad`, the arguments and the result are detached. The first argument
+        # is passed as it is, since the call may write to it in place.
+        else:
             result = function(*args[:1], *_detach(args[1:]), **_detach(kwargs))
             result = result if args and result is args[0] else _detach(result)
         if name == "rand" and result.ndim == 0:
@@ -134,8 +141,13 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return result
 
     def _check_write(self, name: str, x: Any, is_in_place: bool) -> None:
-        """Refuses a write in place that autograd ignores but a graph would not."""
-        x = torch.func.debug_unwrap(x)  # Under `vmap`, it has no storage.
+        """Refuses a write in place to a tensor with gradients, if autograd misses it.
+
+        An example is a write under `no_grad`. PyTorch leaves it out of the gradient,
+        whereas JAX would differentiate through it, so the gradients would differ.
+        """
+        # Under `vmap`, `x` is a wrapper without a storage of its own.
+        x = torch.func.debug_unwrap(x)
         if x.requires_grad:
             self._learned.add(x.untyped_storage())
         is_hidden = not (x.requires_grad and torch.is_grad_enabled())

@@ -155,12 +155,16 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
         ):
             warnings.simplefilter("ignore", FutureWarning)
             warnings.simplefilter("ignore", DeprecationWarning)
-            # A recurrent layer caches its own weights in a list.
+            # A recurrent layer caches its own weights in the list `_flat_weights`.
+            # PyTorch warns of that, but the user cannot change it, so the warning is
+            # hidden.
             warnings.filterwarnings("ignore", ".*_flat_weights")
             yield
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
-        reason = re.sub(r"\bs\d+\b", "N", reason)  # The tracer's name for a size.
+        # PyTorch names symbolic sizes `s0`, `s1` and so on, which mean nothing to the
+        # user.
+        reason = re.sub(r"\bs\d+\b", "N", reason)
         verb = "fails when traced"
         if "DataDependent" in type(error).__name__:
             verb = "has no graph"
@@ -211,8 +215,9 @@ def _is_batch_free(program: Any) -> bool:
     sizes = program.batch_sizes
     if not sizes or not all(map(_is_symbolic, sizes)):
         return False
-    # A branch on the size leaves no trace in the graph, only a condition that PyTorch
-    # calls a guard.
+    # If the code branches on the batch size, the graph has only the branch that was
+    # taken. PyTorch records the branch's condition separately, as a *guard*. The graph
+    # is valid for the sizes at which all guards are true.
     guards = {guard.expr for guard in sizes[0].node.shape_env.guards}
     return all(
         guard.xreplace(dict.fromkeys(guard.free_symbols, size))
@@ -239,7 +244,8 @@ def _convert(
     targets = {spec.arg.name: spec.target for spec in signature.input_specs}
     constants: list[NDArray[Any]] = []
     nodes: list[Node] = []
-    program.graph.eliminate_dead_code(lambda x: x.op == "output")  # Assertions go too.
+    # This also removes assertions, which no output depends on.
+    program.graph.eliminate_dead_code(lambda x: x.op == "output")
     for node in program.graph.nodes:
         if node.op == "call_function":
             refs[node.name] = Ref("node", len(nodes))
@@ -265,7 +271,8 @@ def _convert(
 def _read_constant(constant: Any, module: Any) -> Any:
     """Returns a constant's value, unless it is a view of a trained parameter.
 
-    Such a view would keep its first values while the parameter is trained.
+    As a constant, such a view would keep its first values while the parameter is
+    trained, so this function raises a `ValueError` for it.
     """
     for name, x in module.named_parameters():
         if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
@@ -305,7 +312,8 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             x = node.args[i] if i < len(node.args) else node.kwargs.get(name, default)
             if name not in _DROPPED and (name != "generator" or x is not None):
                 args[name + "_" * keyword.iskeyword(name)] = x
-    # A device's part of the batch may have size 1, and its dim must not be squeezed.
+    # A device's part of the batch may have size 1. The batch dim must survive even
+    # then, so it is removed from the dims to squeeze.
     if op == "squeeze.dims":
         sizes = args["x"].meta["val"].shape
         args["dim"] = [
@@ -331,7 +339,8 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
 def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:
     """Returns the dim of a node's first result that grows with the batch, if any.
 
-    With a fixed batch size, this is a guess: the first dim that the size divides.
+    With a fixed batch size, this is a guess: the first dim whose length is a multiple
+    of the batch size.
     """
     value = node.meta.get("val")
     first = value[0] if isinstance(value, list | tuple) and value else value

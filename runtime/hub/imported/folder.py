@@ -53,12 +53,12 @@ class ModelFolder(NamedTuple):
     framing: Framing | None = None
 
     def read_files(self, names: Iterable[str]) -> dict[str, bytes]:
-        """Returns those of the files that the model has."""
+        """Returns the contents of the named files, and skips any that are absent."""
         known = (name for name in names if name in imported.MAX_FILE_BYTES)
         return {x: read_file(self.path, x) for x in known if (self.path / x).exists()}
 
     def check_source(self, source: str) -> None:
-        """Raises `DataError` unless the model takes `data SOURCE`."""
+        """Raises `DataError` unless the model takes this kind of data, such as text."""
         own = "images" if self.framing else "table"
         if self.task != "language" and source != own:
             raise DataError(f"{self.path} takes no `data {source}`: use `data {own}`")
@@ -178,8 +178,9 @@ def list_model_files(root: Path, folder: str = ".") -> Listing:
         path = find_file(root, str(Path(folder, name)))
         if (status := path.stat()).st_size > most:
             raise DataError(f"{path} exceeds the limit of {most:,} bytes")
-        # The cache recognizes a file by its inode and time. A small file can be hashed
-        # and rewritten within one tick of the clock, so it bypasses the cache.
+        # The cache of digests recognizes a file by its inode and its time of change. A
+        # small file can be hashed and then rewritten within one tick of the clock,
+        # which would leave a stale digest. So a small file is hashed every time.
         digest = _digest_file if status.st_size > 2**26 else _digest_file.__wrapped__
         listing[name] = status.st_size, digest(path, status.st_ino, status.st_ctime_ns)
     return listing

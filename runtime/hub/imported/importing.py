@@ -44,8 +44,8 @@ from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights import safetensors
 
 METADATA = {"writer": "diamondc import"}
-# Logits may differ by this fraction of the largest. Rounding errors stay far below it,
-# and a wrong graph lies far above.
+# The graph's logits may differ from PyTorch's by this fraction of the largest logit.
+# Rounding errors stay far below it, and a wrong graph lies far above.
 TOLERANCE = 1e-3
 READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
 
@@ -69,21 +69,28 @@ def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> st
             _link_data_files(folder, view)
             new.mkdir()
             data = _convert(view, new, log, sizes)
-            _check_folders(folder, target)  # Minutes may have passed.
+            # The conversion may take minutes, during which someone may have put files
+            # into the target.
+            _check_folders(folder, target)
             if target.exists():
                 rename(target, Path(scratch, "old"))
             rename(new, target)
     except ModuleNotFoundError as error:
         advice = f"install it with `{format_extra_command('import')}`"
         raise SetupError(f"`import` needs {error.name}: {advice}") from error
-    except Exception as error:  # The libraries raise anything on a foreign folder.
+    # For a folder that they did not expect, `transformers` and timm may raise any kind
+    # of exception.
+    except Exception as error:
         reason = re.sub(r"/\S+\.partial/source", folder.name, format_reason(error))
         raise SetupError(f"cannot import {folder} to {to}: {reason}") from error
     return data
 
 
 def _check_folders(folder: Path, target: Path) -> None:
-    """Refuses a source without usable weights, and a target with foreign files."""
+    """Refuses a source without usable weights, and a target that is unsafe to replace.
+
+    The target may hold only the files of an earlier import.
+    """
     if advice := advise_download(str(folder), Path()):
         raise ValueError(f"it does not exist: {advice}")
     if (folder / "adapter_config.json").exists():
@@ -92,7 +99,8 @@ def _check_folders(folder: Path, target: Path) -> None:
         raise ValueError(f"it {problem}")
     if not (folder / CONFIG).is_file():
         raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
-    # This refuses an index that names anything but safetensors files in the folder.
+    # A large model has an index file, which lists its files of weights. Reading the
+    # tensors refuses an index that lists anything but safetensors files in the folder.
     safetensors.read_tensors(folder)
     old = target / SINGLE_FILE
     metadata = old.is_file() and safetensors.read_metadata(old)
@@ -125,7 +133,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     from diamond.runtime.hub.graphs import tracing
     from diamond.runtime.hub.imported.library_models import load_model
 
-    # A fixed seed gives everyone who imports this model the same new head.
+    # A fixed seed gives everyone who imports this model the same random weights in a
+    # new output layer, and so the same digest.
     torch.manual_seed(0)
     model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():

@@ -36,7 +36,7 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
     """Returns a folder's model, a description of it, and its `Feed`.
 
     The description names the library, the task, and the tensors that were initialized
-    at random, such as a new head. The library's config files are saved in `to`.
+    at random, such as a new output layer. The library's config files are saved in `to`.
     """
     config = json.loads((folder / CONFIG).read_bytes())
     if config.get("quantization_config"):
@@ -55,7 +55,8 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     name, size = f"local-dir:{folder}", sizes.get("size")
     model = timm.create_model(name, pretrained=True)
-    # A fixed size resamples the position embeddings once, and not in every call.
+    # A model for any image size resamples its position embeddings in every call. It is
+    # created again for one fixed size, so that they are resampled only once.
     if getattr(model, "dynamic_img_size", False):
         sides = size or tuple(model.pretrained_cfg["input_size"][1:])
         model = timm.create_model(name, True, img_size=sides, dynamic_img_size=False)
@@ -110,7 +111,8 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         log(as_warning(f"the folder has no weights that fit {format_names(lost)}"))
     for name, layer in model.named_modules():
         if getattr(layer, "out_features", 0) == classes and not name.startswith(body):
-            # A saved head of the same size was trained for other classes.
+            # `--classes` asks for a new output layer. A saved one that happens to have
+            # the same size was trained for other classes, so it is reset too.
             layer.reset_parameters()
             new |= dict(layer.named_parameters(name)).keys()
     if has_images:
@@ -132,7 +134,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     """Returns the feed of a text model that takes `length` tokens, by default 128."""
     config = model.config.get_text_config()
     # If the tokenizer's files are missing, `transformers` makes up a tokenizer that has
-    # only special tokens.
+    # only special tokens. So a vocabulary that small is refused.
     if not tokenizer.is_fast or len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
     if any(tokenizer("a").get("token_type_ids", ())):
@@ -142,9 +144,13 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     if (length := length or min(128, most)) > most:
         raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
     data = 'data text { files = "texts/*.txt"; batch = 8 }'
-    if task != "language":  # A decoder classifies at the last token that is no padding.
+    # A causal model classifies a text at its last token before the padding, so it has
+    # to know which token pads.
+    if task != "language":
         tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-        tokenizer.padding_side = "right"  # An export must pad as the training does.
+        # The tokenizer is saved for exports, which must pad on the same side as
+        # training.
+        tokenizer.padding_side = "right"
         config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
         data = 'data table { files = "a.csv"; text = text; target = label; batch = 8 }'
     padding = tokenizer.pad_token_id or 0
@@ -155,7 +161,8 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
 
     x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
     x[1, length // 2 + 1 :] = -1
-    # Padding on the right leaves each token at the position that it has without any.
+    # The second example is padded, so that the comparison with PyTorch covers padding.
+    # Padding on the right does not move any real token to another position.
     return {"text": {"length": length}}, call, x, data
 
 
@@ -176,7 +183,8 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
     resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]
-    # ConvNeXt's processor crops only images below 384 pixels.
+    # ConvNeXt's processor enlarges and then crops an image if the model takes fewer
+    # than 384 pixels a side. Otherwise it only resizes the image to a square.
     if share := getattr(processor, "crop_pct", None):
         resize = int(resize / share) if resize < 384 else [resize, resize]
     elif model.config.model_type == "levit" and isinstance(resize, int):

@@ -20,7 +20,7 @@ from diamond.runtime.tasks.user_code.user_parts import StoredModel
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ImportedModel(StoredModel):
-    """A factory of modules with zero weights, which `start_model` then loads.
+    """Builds modules with all weights zero. `start_model` loads the real values.
 
     Attributes:
         folder: The converted model's folder, as the user named it.
@@ -50,7 +50,9 @@ class ImportedModel(StoredModel):
         if has_numeric_targets(loss):
             needed = math.prod(data.example_shapes()["y"].shape[1:])
         advice = f"run `diamondc import` again with `--classes {needed}`"
-        if self.about.task == "language":  # Vocabularies are often padded.
+        # A language model often has more outputs than its tokenizer has tokens, so it
+        # is refused only if it has too few.
+        if self.about.task == "language":
             needed, advice = max(needed or 0, own), "use the model's own tokenizer"
         if needed not in (None, own):
             raise ValueError(

@@ -31,8 +31,9 @@ from diamond.runtime.hub.imported.model import ImportedModel
 from diamond.runtime.hub.pretrained.start import start_from_weights
 from diamond.runtime.weights.safetensors import read_tensors
 
-# JAX caches traces by the identity of a graph. Returning the same object lets the many
-# runs of `diamondc sweep` or `diamondc plan` share them.
+# JAX caches traces by the identity of a graph. The parsed graph is cached too, so that
+# the many runs of `diamondc sweep` or `diamondc plan` get the same object and share its
+# traces.
 _parse_graph = functools.lru_cache(maxsize=2)(parse_model)
 
 
@@ -41,9 +42,10 @@ def start_model(
 ) -> Task:
     """Returns a task that starts from pretrained weights, for any kind of model.
 
-    An imported model starts from its folder's weights unless `train.pretrained` names
-    others. Parameters that start anew then take their values from the folder, since a
-    graph has no initializers.
+    An imported model starts from its folder's weights, unless the scheme's setting
+    `train.pretrained` names another file of weights. Parameters that are not to be
+    loaded from that file, such as a new output layer, would normally be initialized at
+    random. A graph has no initializers, so they take their values from the folder.
     """
     if not isinstance(model, ImportedModel | GraphModule):
         return start_from_weights(task, scheme, options)
@@ -72,7 +74,8 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
 
     Raises:
         DataError: If a file is missing, unsafe or corrupt.
-        InvalidSchemeError: If `train` has groups that the model cannot start with.
+        InvalidSchemeError: If the scheme asks to reinitialize pretrained weights, or to
+            freeze a new output layer.
     """
     if (folder := get_folder(scheme.model)) is None:
         return None
@@ -97,7 +100,11 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
 
 
 def _check_groups(model: ImportedModel, train: Train) -> None:
-    """Refuses `train.groups` that reinitialize old weights or freeze a new head."""
+    """Refuses to reinitialize pretrained weights, or to freeze a new output layer.
+
+    The setting `train.groups` selects parameters by name, and may mark them as `anew`,
+    which reinitializes them, or as `frozen`.
+    """
     names = model.graph_model.tensors
     groups = {name: find_group(train, name.replace(".", "/")) for name in names}
     new = [name for name in model.about.new if name in groups]

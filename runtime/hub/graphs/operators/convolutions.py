@@ -3,9 +3,9 @@
 PyTorch puts the channels first. Each convolution here moves them last and back again,
 and XLA cancels those moves between consecutive layers.
 
-Accelerators use XLA's own convolution. On a CPU, some of XLA's kernels are slow, so
-three cases are rewritten. A *tap* is one position in the kernel, and a *patch* holds
-the inputs under the kernel for one output pixel.
+Accelerators use XLA's own convolution. On a CPU, some of XLA's kernels are slow, so the
+three cases below are computed in other ways. A *tap* is one position in the kernel, and
+a *patch* holds the inputs under the kernel for one output pixel.
 
 - The gradient of a weight is a matrix product of the patches and the output's gradient.
 - A convolution over few pixels is a matrix product of the patches and the weight.
@@ -57,11 +57,14 @@ def _convolution(
         pads = [(d * (k - 1) - p, d * (k - 1) - p + e) for k, d, p, e in dims]
         stride, spread = spread, stride
     window = _Window(stride, pads, spread, dilation, groups)
-    # With few pixels, rearranging them costs less than rearranging the weight.
+    # XLA's convolution has to rearrange the weight. If there are few pixels for the
+    # number of output channels, it is cheaper to rearrange the input into patches.
     is_small = x[:, 0].size <= 2 * len(weight) * np.prod(stride) and not transposed
     shifts = is_small if groups == 1 else weight.shape[:2] == (groups, 1)
     on_cpu: Any = partial(_convolve_on_cpu, window)
-    # The backward pass recomputes the slices, so that they need not be stored.
+    # A small or depthwise convolution with at most 49 taps is computed from shifted
+    # slices of the input. The backward pass recomputes the slices, so that they need
+    # not be stored.
     if shifts and 0 < weight[0, 0].size < 50:
         on_cpu = jax.checkpoint(partial(_convolve_shifts, window), prevent_cse=False)
     x, own = jnp.moveaxis(x, 1, -1), partial(_convolve, window)
@@ -104,7 +107,8 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
     is a sum of matrix products, each over at most `_MAX_PATCHES` patches.
     """
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
-    # The barriers keep XLA from fusing copies into loops that it cannot vectorize.
+    # The barriers make XLA finish each copy as an array of its own. It would otherwise
+    # fuse the copy into the next loop, which it then could not vectorize.
     x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))
     (outputs, inputs, *kernel), (stride, *_, dilation, groups) = saved[1].shape, window
     offsets = lax.iota(int, x.size).reshape(x.shape)[..., 0]
@@ -119,7 +123,8 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
         offsets[:, *(slice(0, None, n) for n in steps)][*map(slice, sizes)].ravel()
         for sizes, steps in [(dy.shape[:-1], stride), ((1, *kernel), dilation)]
     )
-    # Taps that are adjacent in memory are gathered as one run.
+    # Taps that are adjacent in memory are copied together, as one slice of `run`
+    # pixels.
     run = kernel[-1] if dilation[-1] == 1 else 1
     size = next(n for n in range(_MAX_PATCHES, 0, -1) if len(starts) % n == 0)
     dy = dy.reshape(-1, size, groups, outputs // groups)

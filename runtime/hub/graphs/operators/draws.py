@@ -1,8 +1,9 @@
 """Implements dropout and PyTorch's other random operators.
 
 The numbers have the same distributions as in PyTorch, but come from JAX's generator, so
-the same seed gives other values. The interpreter supplies the argument `draw`, which
-holds the random key (see `table.py`).
+the same seed gives other values. When `graphs/interpreter.py` runs a graph, it passes
+each operator here the function `draw`. `draw(sample, shape)` returns
+`sample(key, shape)` for a fresh random key.
 """
 
 from collections.abc import Callable, Sequence

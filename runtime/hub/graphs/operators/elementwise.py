@@ -23,7 +23,8 @@ def cast(x: Any, dtype: Any = None) -> Array:
     dtype = jnp.result_type(x if dtype is None else dtype)
     if isinstance(x, int) and jnp.issubdtype(dtype, jnp.inexact):
         x = float(x)
-    # PyTorch code uses the extremes of int64 as infinities.
+    # PyTorch code uses the extremes of int64 as infinities. JAX's integers may be
+    # narrower, so these become the extremes of `dtype`.
     elif isinstance(x, int) and abs(x) >= 2**63 - 1:
         x = jnp.iinfo(dtype).max if x > 0 else jnp.iinfo(dtype).min
     return jnp.asarray(x).astype(dtype)
@@ -46,7 +47,7 @@ def promote(*operands: Any) -> list[Array]:
 
 
 def choose(argument: str, value: Any, choices: dict[Any, Any]) -> Any:
-    """Returns what the value of an argument stands for, or raises ValueError."""
+    """Returns `choices[value]`, or raises a `ValueError` that names `argument`."""
     if value not in choices:
         raise ValueError(f"`{argument}` is {value!r}, expected one of {list(choices)}")
     return choices[value]
@@ -89,7 +90,9 @@ def _elu(x: Array, alpha: float, scale: float, input_scale: float) -> Array:
 
 @row("binary_cross_entropy")
 def _cross_entropy(x: Array, target: Array, weight: Any, reduction: int) -> Any:
-    # PyTorch bounds the loss and its slope separately, where `x` is 0 or 1.
+    # Where `x` is 0 or 1, PyTorch limits the logarithm to -100, and the gradient's
+    # denominator to 1e-12. To match both, the value is computed without a gradient, and
+    # a term is added that is zero but has PyTorch's gradient.
     p = lax.stop_gradient(x)
     loss = (target - 1) * jnp.log1p(-p).clip(-100) - target * jnp.log(p).clip(-100)
     loss += (x - p) * (p - target) / (p * (1 - p)).clip(1e-12)
@@ -145,8 +148,9 @@ OPERATORS |= {
     "hardtanh": lambda x, min_val, max_val: _clamp(x, min_val, max_val).astype(x.dtype),
     "complex": lambda real, imag: real + 1j * imag,
     "polar": lambda abs, angle: abs * jnp.exp(1j * angle),
-    # PyTorch could decompose these into other operators, but they would then have other
-    # gradients at their kinks, or give NaN for a large `x`.
+    # The next four operators are implemented directly. PyTorch could decompose them
+    # into other operators, but they would then have other gradients at their kinks, or
+    # give NaN for a large `x`.
     "hardsigmoid": lambda x: _clamp(x + 3, 0, 6) / 6,
     "hardswish": lambda x: x * _clamp(x + 3, 0, 6) / 6,
     "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),

@@ -2,8 +2,8 @@
 
 PyTorch raises an error for an index out of range, which a compiled program cannot do.
 To keep such a fault visible, the result is NaN instead, or the lowest value of a signed
-integer type. A read spoils only the element that it returns, and a write spoils the
-whole tensor.
+integer type. A read out of range gives that value only for the element concerned. After
+a write out of range, the whole tensor has it.
 """
 
 from typing import Any
@@ -71,7 +71,9 @@ def _unfold(x: Array, dimension: int, size: int, step: int) -> Array:
 
 @row("as_strided", "as_strided_scatter")
 def _view(x: Any, size: Any, stride: Any, storage_offset: Any, src: Any = None) -> Any:
-    # Arrays have no strides, so `x` stands for a contiguous tensor with no offset.
+    # JAX's arrays have no strides, so the strides are applied to the flattened `x`.
+    # That is right only for a contiguous tensor without an offset, and `tracing.py`
+    # refuses any other.
     steps = zip(jnp.indices(size, sparse=True), stride, strict=True)
     at = x.ravel().at[cast(sum(i * step for i, step in steps) + (storage_offset or 0))]
     return at.get(**_STRICT) if src is None else at.set(src).reshape(x.shape)

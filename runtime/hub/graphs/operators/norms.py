@@ -1,9 +1,10 @@
 """Implements PyTorch's layer, group and batch normalization.
 
-As in PyTorch, each operator returns the mean and the reciprocal standard deviation
-after its output. Batch normalization also returns the new running mean and variance. It
-averages its statistics over the devices along the mesh axes `axes`, so it normalizes by
-the examples of all of them.
+As in PyTorch, each operator returns a tuple of its output, the mean, and the reciprocal
+of the standard deviation. Batch normalization also returns the new running mean and
+variance. Its argument `axes` names axes of the device mesh. It averages its statistics
+over the devices along those axes, and so normalizes by the examples of all those
+devices.
 """
 
 import jax.numpy as jnp

@@ -25,8 +25,9 @@ def expand_settings(rank: int, *settings: Sizes) -> list[Sizes]:
 def _slide(x: Array, rank: int, ceil_mode: bool, *settings: Sizes) -> tuple[Any, Any]:
     """Returns the positions in a pool's windows, and a function that reduces them.
 
-    `settings` are the kernel size, stride, padding and dilation. The function takes an
-    initial value and a way to combine two values, and ignores the dilation.
+    `settings` are the kernel size, stride, padding and dilation. The returned function
+    takes an initial value and a way to combine two values. It ignores the dilation, so
+    a dilated pool must not call it, and uses the positions instead.
     """
     kernel, stride, _, _ = lists = expand_settings(rank, *settings)
     windows, ones, pads = [], [1] * (x.ndim - rank), [(0, 0)] * (x.ndim - rank)
@@ -52,10 +53,14 @@ def _adapt(size: int, count: int) -> Array:
 
 
 def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, ...]:
-    """Returns each window's first maximum, which takes the gradient, and its index."""
+    """Returns each window's maximum and its index.
+
+    If several elements are equal, the first is chosen and gets the whole gradient.
+    """
     rank, at = len(windows), jnp.zeros((1, 1), int)
     for size, window in zip(x.shape[-rank:], windows, strict=True):
-        # Padding stands for the window's first element, which changes no maximum.
+        # A position in the padding is replaced by the window's first position inside
+        # the input. Reading that element twice does not change the maximum.
         first = window.min(1, keepdims=True, where=window >= 0, initial=size)
         inside = jnp.where((window >= 0) & (window < size), window, first)
         at = at[:, None, :, None] * size + inside[:, None]
@@ -82,7 +87,8 @@ def _max_pool(
     find, own = partial(_find_maxima, x, windows), partial(reduce, -math.inf, lax.max)
     if max(dilation) > 1 or x.dtype.kind != "f":
         return find()
-    # XLA's own pooling suits accelerators, and takes four times as long on a CPU.
+    # Accelerators use XLA's own pooling. On a CPU, that takes four times as long as
+    # `_find_maxima`, which is used there instead.
     return lax.platform_dependent(cpu=lambda: find()[0], default=own), find()[1]
 
 
@@ -117,7 +123,9 @@ def _adaptive_max_pool(x: Array, output_size: Sizes) -> tuple[Array, ...]:
 
 @row("_adaptive_avg_pool2d", "_adaptive_avg_pool3d")
 def _adaptive_avg_pool(x: Array, output_size: Sizes) -> Array:
-    for count in output_size:  # Each turn moves the dim that it pools to the end.
+    # Each iteration moves one spatial dim to the end and pools it, so the dims end up
+    # in their original order.
+    for count in output_size:
         x = jnp.moveaxis(x, -len(output_size), -1)
         at = _adapt(x.shape[-1], count)
         x = x[..., at].mean(-1, where=at < x.shape[-1])

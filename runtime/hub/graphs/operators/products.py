@@ -34,7 +34,9 @@ def apply_linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
 
 @row("gelu")
 def _gelu(x: Array, approximate: str) -> Array:
-    if approximate == "tanh":  # XLA's sigmoid has the more accurate tails.
+    # The usual formula with `tanh` is rewritten with a sigmoid, which XLA computes more
+    # accurately far from 0.
+    if approximate == "tanh":
         return x * nn.sigmoid((8 / jnp.pi) ** 0.5 * (x + 0.044715 * x**3))
     if approximate != "none":
         raise ValueError(f"`approximate` is {approximate!r}, not 'none' or 'tanh'")
@@ -64,7 +66,8 @@ def _attend(
     if attn_mask is not None:
         is_bool = attn_mask.dtype == bool
         scores += jnp.where(attn_mask, 0, -jnp.inf) if is_bool else attn_mask
-    # A query that may see no key gives zeros, and so does its gradient.
+    # If the mask hides all keys from a query, the softmax would be NaN. Such a query
+    # gets an output and a gradient of zero instead.
     is_blind = scores.max(-1, keepdims=True) == -jnp.inf
     weights = jnp.where(is_blind, 0, nn.softmax(jnp.where(is_blind, 0, scores)))
     return drop_out(weights, dropout_p, True, draw)[0].astype(value.dtype) @ value
@@ -74,7 +77,10 @@ def _attend(
 def _embed(
     weight: Any, indices: Any, padding_idx: int, scale_grad_by_freq: bool, sparse: bool
 ) -> Array:
-    if scale_grad_by_freq:  # The counts would depend on how the batch is split.
+    # This option divides gradients by how often each index occurs in the batch. A
+    # device sees only its own part of the batch, so the result would depend on the
+    # split.
+    if scale_grad_by_freq:
         raise ValueError("`scale_grad_by_freq` is not built yet")
     rows = weight.at[indices].get(mode="fill", wrap_negative_indices=False)
     return jnp.where((indices == padding_idx)[..., None], lax.stop_gradient(rows), rows)
@@ -94,7 +100,8 @@ def _embed_bags(
 ) -> tuple[Array]:
     """Returns the sum, mean or maximum of each bag of embeddings.
 
-    PyTorch's operator has further results, which only its own backward pass reads.
+    PyTorch's operator has further results, which only its own backward pass reads, so
+    they are left out here.
     """
     rows = _embed(weight, indices, padding_idx, scale_grad_by_freq, sparse)
     rows *= 1 if per_sample_weights is None else per_sample_weights[:, None]
@@ -113,7 +120,10 @@ def _embed_bags(
 
 
 def _step(kind: str, weights: Any, state: list[Array], x: Array) -> tuple[Any, Array]:
-    """Advances a recurrent cell by one time step, given its projected input `x`."""
+    """Advances a recurrent cell by one time step, and returns its state and output.
+
+    `x` is the step's input, already multiplied by the input weights.
+    """
     h = apply_linear(state[0], *weights[:2])
     if kind == "lstm":
         enter, keep, new, show = jnp.split(x + h, 4, -1)
@@ -145,7 +155,8 @@ def _recur(
 ) -> tuple[Array, ...]:
     """Runs an LSTM, GRU or plain RNN, and returns its outputs and final states.
 
-    Time is a `lax.scan`, so that the compiled program does not grow with the sequence.
+    The loop over time steps is a `lax.scan`, so that the compiled program does not grow
+    with the sequence.
     """
     time, ways = 1 if batch_first else 0, 2 if bidirectional else 1
     count, ends = len(params) // num_layers // ways, []

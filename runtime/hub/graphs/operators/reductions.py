@@ -15,7 +15,8 @@ from diamond.runtime.hub.graphs.operators.table import OPERATORS, Row, row
 
 
 def _reduce(function: Row, x: Array, dim: Any = None, keepdim: bool = False) -> Any:
-    # An empty list means all dims, and a 0-dim tensor answers to the dims 0 and -1.
+    # As in PyTorch, an empty list means all dims, and a 0-dim tensor may be reduced
+    # along the dim 0 or -1 although it has no dims.
     dim = dim if isinstance(dim, int) else tuple(dim or ()) or None
     return function(x, axis=dim if x.ndim else None, keepdims=keepdim)
 
@@ -33,7 +34,8 @@ def _scan(function: Row, x: Array, dim: int, dtype: Any) -> Any:
 def _pick(find: Row, x: Array, dim: int, keepdim: bool) -> tuple[Array, Array]:
     """Returns the maxima or minima along `dim`, and their indices."""
     # As in PyTorch's `max(dim)`, the first of tied elements gets the whole gradient.
-    # `amax` would share it out.
+    # `jnp.max` would divide the gradient among them, so the value is read at its index
+    # instead.
     index = _reduce(find, x, dim, keepdim)
     x = jnp.take_along_axis(x, find(x, dim, keepdims=True), dim) if x.ndim else x
     return x.reshape(index.shape), index
@@ -51,7 +53,7 @@ def _any(x: Array, dim: Any = None, keepdim: bool = False) -> Array:
 
 
 def _spread(kind: str, x: Array, dim: Any, correction: Any, keepdim: bool) -> Any:
-    """Returns the variance or standard deviation, with the mean if `kind` has it."""
+    """Computes the operator `kind`: `var`, `std`, `var_mean` or `std_mean`."""
     ddof = 1 if correction is None else correction
     y = _reduce(partial(jnp.var, ddof=ddof), x, dim, keepdim)
     y = _root(y, 2) if "std" in kind else y

@@ -28,7 +28,8 @@ def _arange(start: float, end: float, step: float, dtype: Any) -> Array:
 
 @row("cat")
 def _concatenate(tensors: list[Array], dim: int) -> Array:
-    # A tensor of shape (0,) joins any other, and counts only for the type.
+    # PyTorch lets an empty tensor of shape (0,) be concatenated with tensors of any
+    # shape. It affects only the result's type, so it is dropped after the promotion.
     tensors = promote(*tensors)
     kept = [x for x in tensors if x.shape != (0,)]
     return jnp.concatenate(kept, dim) if kept else tensors[0]

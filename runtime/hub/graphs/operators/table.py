@@ -3,10 +3,13 @@
 A *row* of the table is a JAX function that implements one operator of ATen, PyTorch's
 tensor library. It takes the arguments of the operator's ATen signature, by name. ATen's
 `self` and `input` are called `x`, and arguments about devices and memory are left out.
-A `dtype` arrives as a JAX type. All floats arrive in one type, except that the
-operators in `PRODUCTS` may get bf16.
+A `dtype` arrives as a JAX type. `graphs/interpreter.py`, which runs a graph by calling
+its rows, casts all float arguments to fp32, or to fp64 if an input or a weight of the
+model is fp64. The exception is the operators in `PRODUCTS`, which get bf16 if their
+arguments depend on bf16 weights.
 
-The interpreter supplies two more arguments to the rows that name them:
+`interpreter.py` also supplies two more arguments to any row that has them in its
+signature:
 
     draw    `draw(sample, shape)` returns `sample(key, shape)` for a fresh random key
     axes    the axes of the device mesh over which batch statistics are averaged
@@ -20,8 +23,9 @@ from typing import Any, TypeVar
 Row = Callable[..., Any]
 R = TypeVar("R", bound=Row)
 
-# A key is `name.overload`, or a bare `name` that serves all other overloads. When a
-# model is traced, an operator that has a row is not decomposed into others.
+# A key is `name.overload`, such as `max.dim`, or a bare `name`, which serves every
+# overload without a key of its own. When a model is traced, PyTorch decomposes the
+# operators that have no row here into simpler ones, and keeps the rest whole.
 OPERATORS: dict[str, Row] = {}
 SUPPLIED = ("draw", "axes")
 PRODUCTS = frozenset(
