@@ -3,10 +3,15 @@
     RUN/privacy.json        the promise of that run, and its booking
     site.diamond.budget     beside a policy: the bookings of all runs under it
 
-A run books its whole epsilon and delta at its start, and the bookings of several runs
-add up. A step is counted before its sample is drawn, so a killed process can only
-overcount. No checkpoint has the counts, so no rollback undoes them. Nothing here
-imports JAX.
+A run's *promise* is the privacy guarantee that the user is shown. Its *booking* is the
+epsilon and delta that it may spend, with a count of the steps that it has used. A run
+books its whole epsilon and delta at its start. The bookings of several runs add up, and
+a site's policy may limit their total.
+
+A step is counted before its sample is drawn, so a killed process can count too many
+steps but never too few. The counts are kept apart from the checkpoints, so going back
+to an earlier checkpoint does not undo them. The module does not import JAX, so reading
+these files needs no slow import.
 """
 
 import contextlib
@@ -34,7 +39,8 @@ class Booking:
         epsilon: The bound on the run's privacy loss.
         delta: The probability with which that bound may fail.
         steps: The number of steps that the run's noise is calibrated for.
-        sampling: The other numbers that the calibration rests on, by name.
+        sampling: The other numbers that determine how much noise is needed, such as the
+            size of a sample, by name.
         drawn: The number of steps that are used up, for each part of the batch that is
             sampled separately.
     """
@@ -55,7 +61,7 @@ class Booking:
 
     @property
     def num_drawn(self) -> int:
-        """The steps that are used up."""
+        """The number of steps that are used up, in the part that has used the most."""
         return max(self.drawn.values(), default=0)
 
 
@@ -64,8 +70,9 @@ class Ledger:
     """The contents of a `privacy.json` or of a policy's `.budget`.
 
     Attributes:
-        runs: The bookings, by a random name of each run.
-        promise: In a run directory, what `status` and `report` say of its privacy.
+        runs: The booking of each run, under a random name that identifies the run.
+        promise: The run's privacy guarantee, as `diamondc status` and `diamondc report`
+            show it. It is empty in a policy's file.
     """
 
     runs: dict[str, Booking] = field(default_factory=dict)
@@ -78,7 +85,10 @@ class Ledger:
     def find_exceeded(
         self, run: str, booking: Booking, policy: Policy | None
     ) -> str | None:
-        """Returns "epsilon" or "delta" if one more run would exceed that total."""
+        """Returns the policy's limit that this booking would exceed, or None.
+
+        The result is "epsilon" or "delta". Each limit applies to the sum over all runs.
+        """
         if policy is None or policy.epsilon is None or policy.delta is None:
             return None
         for name in ("epsilon", "delta"):

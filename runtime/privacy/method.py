@@ -2,7 +2,8 @@
 
 A `Method` tells the loop how a step learns from its examples. A private step differs
 from a plain one in two ways. Its batch is a sample of secret size, padded to a fixed
-shape. Its loss has no noise, and so must not be shown or logged.
+shape. Its loss is computed from the examples without noise, so it could reveal them and
+must not be shown or logged.
 """
 
 from collections.abc import Mapping
@@ -22,12 +23,15 @@ from diamond.runtime.training.session import Method, Session
 
 
 def find_sampling(session: Session) -> Sampling | None:
-    """Returns how a private session fills its batches, and None for any other."""
+    """Returns the sizes of a run's secret samples, or None if it is not private."""
     return plan_sampling(session.scheme, session.data, session.peers.num_processes)
 
 
 class PrivateEngine(Wrapper):
-    """Wraps an engine so that it reports no loss, and only a sample's expected size."""
+    """Wraps an engine to hide the loss and the actual size of each sample.
+
+    Every step reports the expected size as its number of examples.
+    """
 
     has_loss = False
 

@@ -1,9 +1,10 @@
 """Says what a differentially private run promises, in the same words for every command.
 
 The *promise* consists of epsilon and delta, the unit that they protect, such as one
-row, and a list of exceptions. Whatever a private run stores or sends must be covered by
-the noise, or be named in that list. `tests/runtime/privacy/test_neighbours.py` checks
-this for every kind of data.
+row, and a list of *exceptions*: facts about the data that a run may reveal without
+noise. Whatever a private run stores or sends must be covered by the noise, or be named
+in that list. `tests/runtime/privacy/test_neighbours.py` checks this for every kind of
+data.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,8 +26,9 @@ _UNITS: dict[type, str] = {
     Text: "one window of training text; a document with several is not covered",
 }
 _ANY_UNIT = "one training example; a person with several examples is not covered"
-# These exceptions outlast a change of the scheme. A run recognizes them by their words,
-# which therefore must not change.
+# Once a run has trained under one of these exceptions, it stays in the promise even if
+# the run is resumed with a scheme that no longer causes it. A resumed run recognizes
+# them by their stored text, which therefore must not change.
 _PRETRAINED = "whatever the pretrained weights have learned of the same rows"
 _CHOSEN = "which checkpoint `keep` or `stop` chooses, by held-out metrics without noise"
 _OLD_FILES = (
@@ -34,11 +36,16 @@ _OLD_FILES = (
     "checkpoints, and the sampled rows of large files in `blocks/`; also any "
     "pretrained weights, and any choice by `keep` or `stop`"
 )
-_OLD_MARK = "digests in the run directory"  # Only 0.3.0 began an exception in this way.
+# Only release 0.3.0 stored an exception that begins with these words, so they identify
+# its runs.
+_OLD_MARK = "digests in the run directory"
 
 
 def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
-    """Whether held-out metrics, which have no noise, must stay at the site."""
+    """Returns whether held-out metrics must stay at the site.
+
+    They have no noise, so a policy that limits `epsilon` does not let them be sent.
+    """
     return any(policy and policy.epsilon is not None for policy in policies)
 
 
@@ -47,13 +54,15 @@ def make_promise(
     policies: Iterable[Policy] = (),
     earlier: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Returns the promise as JSON data, which is empty without `privacy`.
+    """Returns the promise as JSON data, which is empty if the run is not private.
 
     Args:
         scheme: The declaration of the run.
-        policies: The policies of the local sites, besides the scheme's own.
-        earlier: The promise of the run that is resumed. An exception that its steps
-            have made use of still applies, even if the scheme no longer has it.
+        policies: The policies of the sites that this process runs. A policy that the
+            scheme itself states applies too.
+        earlier: The promise of the run that is resumed. If its steps were taken under
+            an exception, such as pretrained weights, that exception still applies, even
+            if the scheme no longer causes it.
     """
     if (privacy := scheme.train.privacy) is None:
         return {}
@@ -92,7 +101,7 @@ def make_promise(
 
 
 def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:
-    """Yields what a table shows of its rows besides their number and their names."""
+    """Yields the further exceptions that apply if the data is a table."""
     if not isinstance(table := scheme.data, Table):
         return
     yield (
@@ -130,7 +139,9 @@ def format_promise(promise: Mapping[str, Any]) -> list[str]:
 
 
 def write_promise(run_dir: Path, scheme: Scheme) -> None:
-    """Records the promise of a run that draws no samples itself, as a coordinator.
+    """Records the promise in the directory of a run that draws no samples itself.
+
+    A coordinator is such a run, since its sites draw the samples.
 
     Raises:
         SetupError: If the directory belongs to a run that has taken private steps.
@@ -146,7 +157,7 @@ def write_promise(run_dir: Path, scheme: Scheme) -> None:
 
 
 def read_promise(run_dir: Path) -> dict[str, Any]:
-    """Returns a run's promise with the state of its budget, or raises `SetupError`."""
+    """Returns a run's promise and its count of used steps, or raises `SetupError`."""
     ledger = read_ledger(run_dir / PRIVACY_FILE)
     match ledger.promise:
         case {"epsilon": float() | int(), "delta": float(), "unit": _, "outside": [*_]}:

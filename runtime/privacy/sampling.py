@@ -1,15 +1,16 @@
 """Draws the secret batches of a differentially private run, with the system's entropy.
 
-The noise must be complete before a gradient is compressed with loss, is applied to a
+A gradient must have all of its noise before it is compressed lossily, is applied to a
 replica that may drift from the others, or leaves its *site*, the holder of the data.
-All that follows then costs no privacy. The devices that add up their gradients before
-that point are a *group*. If the whole noise has the standard deviation sigma, each of a
-group's K devices adds noise of sigma / sqrt(K).
+Whatever is computed from a noisy gradient then costs no further privacy. The devices
+that add up their gradients before that point are a *group*. If their sum needs noise of
+standard deviation sigma, each of the group's K devices adds noise of sigma / sqrt(K),
+since the variances add up.
 
-A *part* of the batch belongs to those devices of one group that are in one process. It
-owns a fixed slice of its site's rows, takes each row with the same probability, and
-pads the sample to a fixed size. So no row is in two groups, and no secret has to pass
-between processes.
+The batch is cut into *parts*. A part goes to devices that share both a group and a
+process. Each part is sampled from its own fixed slice of its site's rows: every row is
+taken with the same probability, and the sample is padded to a fixed size. So no row
+reaches two groups, and no process has to tell another which rows it drew.
 """
 
 import math
@@ -42,8 +43,8 @@ from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.accounting import Mechanism, calibrate_sigma
 
 # A batch has room for a sample that is this many standard deviations above its mean
-# size. A larger sample is thinned, which the accounting covers and which adds less than
-# 0.1 % to epsilon.
+# size. A larger sample loses rows at random until it fits. `accounting.py` allows for
+# that, which adds less than 0.1 % to epsilon.
 HEADROOM = 4.5
 
 
@@ -60,7 +61,8 @@ def draw_sample(num_rows: int, expected: float, room: int) -> Integers:
         ([0, 1, 2], 2)
     """
     rows = np.arange(num_rows) if expected >= num_rows else np.array([-1])
-    # The gaps between chosen rows are geometric, which saves a draw for every row.
+    # The distance from one chosen row to the next has a geometric distribution. Drawing
+    # these distances takes far fewer random numbers than one for every row.
     while rows[-1] < num_rows and expected < num_rows:
         uniform = (draw_secret_bits(room) + 0.5) * 2.0**-64
         gaps = 1 + np.floor(np.log(uniform) / math.log1p(-expected / num_rows))
@@ -70,7 +72,7 @@ def draw_sample(num_rows: int, expected: float, room: int) -> Integers:
 
 
 def number_examples(data: Dataset) -> Dataset:
-    """Returns data whose examples can be read by number, or raises `DataError`."""
+    """Returns data whose examples can be read by index, or raises `DataError`."""
     flat = data.flat if isinstance(data, UserDataset) else data
     if isinstance(flat, SiteDataset):
         return data
@@ -90,15 +92,19 @@ class Sampling:
     """The sizes by which a private run fills its batches. None of them is secret.
 
     Attributes:
-        privacy: The scheme's `epsilon`, `delta` and `clip`.
+        privacy: The scheme's `epsilon` and `delta`, and `clip`, the norm to which each
+            example's gradient is clipped.
         batch: The expected number of examples in a step, over all parts.
         num_parts: The number of equal parts into which a batch is cut.
-        max_sample: The most examples in a part. A larger sample is thinned at random.
-        room: The rows of a part, which are `max_sample` or more. The rest is padding
-            of weight 0, so the noise does not depend on it.
+        max_sample: The most examples in a part. A larger sample loses rows at random.
+        room: The size of a part with its padding, which is `max_sample` or more.
+            Padding has the weight 0, so the noise that is needed does not depend on
+            `room`.
         num_devices: The number of devices in the mesh, which share a batch equally.
-        group_size: The number of devices whose noise adds up to the whole.
-        site_rows: The training rows of each site, or of the whole data.
+        group_size: The number of devices in a group, each of which adds a share of the
+            noise.
+        site_rows: The number of training rows at each site. Without sites, its one
+            entry counts all training rows.
     """
 
     privacy: Private
@@ -112,7 +118,7 @@ class Sampling:
 
     @property
     def parts_per_site(self) -> int:
-        """The number of slices of a site's rows."""
+        """The number of parts that each site fills, each from a slice of its rows."""
         return self.num_parts // len(self.site_rows)
 
     def pad_shapes(self, data: Dataset) -> dict[str, jax.ShapeDtypeStruct]:
@@ -120,7 +126,10 @@ class Sampling:
         return make_batch_shapes(data.example_shapes(), self.num_parts * self.room)
 
     def find_sigma(self, site: int, steps: int) -> float:
-        """Returns a site's noise for so many steps, as a multiple of the clip."""
+        """Returns the noise with which a site can take `steps` steps within its budget.
+
+        The result is a standard deviation, as a multiple of the clipping norm.
+        """
         share = self.site_rows[site] / self.parts_per_site
         expected, promise = self.batch / self.num_parts, self.privacy
         return max(
@@ -140,8 +149,9 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     site_rows = [data.num_examples or 0]
     if isinstance(data, SiteDataset):
         site_rows = [counts.num_train for counts in data.counts]
-        # A local site's rows may have changed since the sites told each other their
-        # counts.
+        # The sites exchanged their counts of rows earlier, and the data may have
+        # changed since. So the current count is used for each site whose data this
+        # process holds.
         for site, own in data.datasets.items():
             site_rows[site] = own.num_examples or site_rows[site]
     num_devices = math.prod(axis.size for axis in scheme.mesh)
@@ -161,13 +171,16 @@ class PrivateBatches(RationedBatches):
     """A dataset whose batches are secret, and new at every call.
 
     Args:
-        data: The examples, which are also what the other attributes describe.
+        data: The examples to sample from. Any attribute that this class lacks is taken
+            from `data`.
         sampling: The sizes of the samples.
-        steps: The number of draws that the noise is calibrated for.
+        steps: The number of *draws*, or secret samples of each part, that the noise is
+            calibrated for.
         charge: A function that counts one draw for each of the given parts, or raises
             an error if the budget is used up.
         num_processes: The number of processes that share the mesh.
-        refund: A function that takes unused draws of the given parts off the count.
+        refund: A function that gives unused draws of the given parts back to the
+            budget.
     """
 
     def __init__(
@@ -190,14 +203,18 @@ class PrivateBatches(RationedBatches):
         return getattr(self._data, name)
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes of a padded batch's examples, without weights and keys."""
+        """Returns the shapes of a padded batch, without what `_draw` adds to it."""
         return self._sampling.pad_shapes(self._data)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Draws the parts in `rows` of a batch, whatever the step."""
+        """Draws a new sample for each part that lies in the slice `rows` of a batch.
+
+        `step` is ignored, since a sample must not be reproducible.
+        """
         room, num_parts = self._sampling.room, self._sampling.num_parts
         start, stop, _ = rows.indices(num_parts * room)
-        # If two processes drew one part, a row could count twice.
+        # If two processes drew the same part, both could pick the same row. That row
+        # would then affect the step twice as much as the noise allows for.
         is_shared = (stop - start) * self._num_processes > num_parts * room
         if start % room or stop % room or is_shared:
             raise SetupError(
@@ -209,21 +226,24 @@ class PrivateBatches(RationedBatches):
         return concat_batches([self._draw(part) for part in parts])
 
     def put_back(self, count: int) -> None:
-        """Stops counting `count` batches, which the caller must discard unused.
+        """Gives `count` drawn batches back to the budget. They must never be used.
 
-        It also frees the draws that the budget has reserved, so call it at every stop.
+        The budget counts draws in advance, to save writes to its files. This method
+        gives those back too, so call it whenever training stops, even with a count of
+        0.
         """
         self._refund(self._parts, count)
 
     def _draw(self, part: int) -> Batch:
-        """Returns one part of a batch, with its weights and the keys of its noise."""
+        """Returns one part of a batch, with example weights and keys for the noise."""
         sampling, room = self._sampling, self._sampling.room
         site, index = divmod(part, sampling.parts_per_site)
         data: ArrayDataset = self._sites[site]
         own = data.train_rows[index :: sampling.parts_per_site]
         expected = sampling.batch / sampling.num_parts
         chosen = draw_sample(len(own), expected, sampling.max_sample)
-        # Padding is computed like any example, so the time of a step tells nothing.
+        # Padding is computed like any example, so the duration of a step does not
+        # reveal the size of the sample.
         rows = own[np.pad(chosen, (0, room - len(chosen)))]
         # With this weight, the mean over devices divides the sum of the gradients by
         # the expected size of the batch, and never by its actual size, which is secret.

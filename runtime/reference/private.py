@@ -1,15 +1,19 @@
 """NumPy reference for the gradient of a differentially private step (DP-SGD).
 
-It takes one example after another, to check the compiled step of
-`compiler/step/privacy/private.py`. For a device whose examples have the gradients g_i
-and the weights w_i, with the clipping norm C, the noise scale s and the secret key k:
+This module computes the gradient of one example at a time, and tests compare it with
+the compiled step of `compiler/step/privacy/private.py`. For a device whose examples
+have the gradients g_i and the weights w_i, with the clipping norm C, the noise scale s
+and the secret key k:
 
     g = sum_i w_i g_i min(1, C / |g_i|) + s C z(k)
 
 An example whose gradient is not finite counts as zero. The standard normal noise z(k)
-reads ChaCha20's key stream as blocks of 16 words. Words j and j + 8 of every block, j =
-0 first, give a sample: the lowest bit of word j is its sign, and the 63 other bits the
-probability of its tail.
+comes from the stream of the cipher ChaCha20 under the key k, which is cut into blocks
+of 16 words of 32 bits. Each block gives eight samples, of which sample j is made from
+words j and j + 8. The lowest bit of word j is the sample's sign. The other 63 bits form
+a probability below 1/2, which the inverse of the normal distribution function turns
+into the sample's magnitude. The samples are ordered by j first: sample 0 of all blocks,
+then sample 1 of all blocks, and so on.
 """
 
 import functools
@@ -57,16 +61,19 @@ def differentiate_members(
     shards: Sequence[Batch],
     state: ReferenceState,
 ) -> tuple[list[list[tuple[Array, Vector]]], ReferenceState]:
-    """Returns each device's loss and noisy gradient, and the state with new variables.
+    """Returns each device's loss and noisy gradient, and the updated state.
 
     The first result is indexed by replica and then by device. The loss is always 0,
-    since a private step does not reveal it.
+    since a private step does not reveal it. Only the state's `variables` change, which
+    are what a model keeps besides its parameters.
     """
     train, paths = scheme.train, [path for path, _ in walk_leaves(params[0])]
     assert train.privacy is not None
     if task.optimizer_traits.opaque and (train.clip is None or train.adapt):
-        # A parameter whose gradient the user's optimizer never reads is frozen too.
-        # Clipping by `train.clip` reads all gradients.
+        # The user's own optimizer may ignore some gradients. Their parameters count as
+        # frozen, so they add nothing to an example's norm and get no noise. The case
+        # does not arise if the compiled optimizer begins with the clipping of
+        # `train.clip`, whose global norm reads every gradient.
         inputs = params[0], state.optimizer[0], params[0]
         update = jax.make_jaxpr(task.optimizer.update)(*inputs).jaxpr
         _, is_read = dce_jaxpr(update, [True] * len(update.outvars))
@@ -93,7 +100,10 @@ def _differentiate_part(
     variables: Tree | None,
     part: Batch,
 ) -> tuple[Vector, Any]:
-    """Returns g for a device's `part` of the batch, and the next step's variables."""
+    """Returns the noisy gradient g of a device's `part` of the batch.
+
+    The second result is the model's variables for the next step.
+    """
     examples = {name: np.asarray(x) for name, x in part.items()}
     weights, scales, keys = map(examples.pop, (WEIGHTS, NOISE_SCALES, KEYS))
     is_trained = np.concatenate(

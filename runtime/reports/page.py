@@ -22,7 +22,8 @@ MARK = b'<meta name="generator" content="diamondc report">'
 def write_page(report: Report, path: Path) -> None:
     """Writes the page, or raises `SetupError`.
 
-    An existing file is replaced only if it is an earlier report, which `MARK` shows.
+    An existing file is replaced only if it is an earlier report, which is recognized by
+    the tag `MARK` in it.
     """
     check_replaceable(path, "report", lambda _: MARK in path.read_bytes())
     source = resources.files(__package__).joinpath("page.html").read_text("utf-8")
@@ -39,7 +40,8 @@ def _encode_picture(section: Section) -> str:
     nor follows its links.
     """
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        # The browser draws the text in its own fonts, so matplotlib's may lack a glyph.
+        # The browser draws the text in its own fonts, so it does no harm if
+        # matplotlib's fonts lack a character.
         warnings.filterwarnings("ignore", "Glyph .* missing")
         path = Path(folder, "picture.svg")
         if section.draw:

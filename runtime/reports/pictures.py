@@ -2,7 +2,8 @@
 
 A forest plot shows each coefficient of a regression as a point with its confidence
 interval. matplotlib is optional, and is imported only inside the functions, because
-tables on a terminal need this module too.
+this module is also imported to print tables on a terminal, which must work without
+matplotlib.
 """
 
 import math
@@ -17,7 +18,9 @@ from diamond.runtime.reports.sections import format_cell
 from diamond.runtime.tasks.sums_contract import Records
 
 MAX_ESTIMATES = 100
-RATIO_LIMITS = 1e-6, 1e6  # An interval beyond these runs off the axis.
+# The axis of ratios never extends beyond these limits, so a wider interval is cut off
+# at the edge of the plot.
+RATIO_LIMITS = 1e-6, 1e6
 
 
 class Estimate(NamedTuple):
@@ -108,9 +111,10 @@ def plot_survival(
             ax.step(x, survival, where="post", linestyle=dashes, **colour)
             ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
             at_risk = {row["time"]: row["at_risk"] for row in rows}
-            # Nobody is at risk after a curve that accounts for all subjects. A site's
-            # policy may cut a curve short to hide small counts, and the number at risk
-            # after its end is then unknown.
+            # `beyond` is the number at risk to show for times after the curve's end. It
+            # is 0 if every subject has had the event or been censored by then.
+            # Otherwise it is unknown, as when a site's policy has cut the curve short
+            # to hide small counts.
             num_gone = sum(row["events"] + row["censored"] for row in rows)
             beyond = 0 if num_gone == rows[0]["at_risk"] else None
             for time in times:

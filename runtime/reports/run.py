@@ -65,7 +65,8 @@ def report_run(run_dir: Path) -> Report:
     for record in iter_records(run.metrics, ["changed"]):
         warnings.append(f"Settings changed after step {record['step']:,}.")
     for change in served.changes:
-        # Data that a site changed before the first step needs no warning.
+        # If a site changed its data before the first step, all training used the new
+        # data, so no warning is needed.
         if change["step"]:
             text = CHANGE.format_map(change).capitalize()
             warnings.append(f"{text}. Counts of rows may be those from before.")
@@ -103,7 +104,9 @@ def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
     summary["members_lost"] = sum(x.times_lost for x in status.members) or None
 
     def plot(metric: str, path: Path) -> None:
-        with contextlib.suppress(SetupError):  # Nothing is logged yet.
+        # Reading the curve fails if nothing is logged yet, and there is then no
+        # picture.
+        with contextlib.suppress(SetupError):
             curve = read_curve(run_dir, metric)
             points = curve.points
             if len({x.step for x in points}) > 1 and any(x.value for x in points):
@@ -125,9 +128,10 @@ def _describe_bytes(
 ) -> Iterator[Section]:
     """Yields the section on the bytes sent, unless nothing was sent.
 
-    The source of the figures depends on who wrote the run directory. The branches are
-    for a site, the coordinator of sites, the launcher of `--engine actors`, and a run
-    that is one compiled program. Only the last has no measurement.
+    The source of the figures depends on who wrote the run directory. In order, the
+    branches below are for a site, the coordinator of sites, a run on the actor engine,
+    and a run on the mesh engine. The first three have measured their bytes. The mesh
+    engine has not, so its figures are computed from the exchange plan.
     """
     logged = _read_last(run_dir, "sent_bytes").get("sent_bytes", {})
     sent = Counter[str]()
@@ -138,7 +142,8 @@ def _describe_bytes(
         sent.update({f"site {member.rank}": 0 for member in status.members})
         with contextlib.suppress(FileNotFoundError):
             for event in iter_events(run_dir, ["heard"]):
-                # A member's number, modulo the number of sites, is its site's index.
+                # A `heard` event records a message that the coordinator received. The
+                # sender's number, modulo the number of sites, is the index of its site.
                 sent[f"site {event['member'] % len(sent)}"] += event["num_bytes"]
         note = (
             "Measured at the coordinator: the arrays that it received in training. A "

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import escape_text, format_table
 
-TERMINAL_WIDTH = 98  # With their indent of two, lines fit in 100 columns.
+# Lines of this width fit in 100 columns once they are indented by two spaces.
+TERMINAL_WIDTH = 98
 UNKNOWN = "-"
 
 
@@ -29,10 +30,10 @@ class Section(NamedTuple):
     """
 
     title: str
-    table: Sequence[Sequence[str]] = ()  # a header, and rows that start with a label
+    table: Sequence[Sequence[str]] = ()
     notes: Sequence[str] = ()
-    text: str = ""  # whose lines and spaces are kept
-    draw: Callable[[Path], object] | None = None  # may save a picture as that file
+    text: str = ""
+    draw: Callable[[Path], object] | None = None
 
 
 class Report(NamedTuple):
@@ -65,8 +66,8 @@ def format_records(
 ) -> list[list[str]]:
     """Returns a table with a row for each record, below a header of their keys.
 
-    The word `empty` stands in for a missing value. Without that word, a dash does, and
-    a column that has no value at all is left out.
+    If `empty` is given, it is the text of each cell whose value is missing. Otherwise
+    such a cell has a dash, and a column that has no value at all is left out.
     """
     filled = [{k: x for k, x in row.items() if x is not None} for row in records]
     keys = [key for key in records[0] if empty or any(key in row for row in filled)]

@@ -2,7 +2,8 @@
 
 The models of `runtime/sums/`, such as regressions and survival curves, return their
 results as named tables of plain numbers. This module rounds the numbers, joins each
-estimate with its confidence interval, and makes a report's section of each table.
+estimate with its confidence interval, and turns each table into a section of a report.
+A model's *main table* holds its chief result, such as a regression's coefficients.
 """
 
 import math
@@ -21,9 +22,11 @@ from diamond.runtime.reports.sections import (
 from diamond.runtime.sums.regressions.regression_tables import INTERCEPT
 from diamond.runtime.tasks.sums_contract import Records
 
-# The table of a survival curve, and its numbers at risk, show at most this many times.
+# The table of a survival curve, and the numbers at risk below its plot, show at most
+# this many points in time.
 MAX_TIMES = 11
-# A main table with no other keys than these is laid out as that of a regression.
+# A main table is laid out as a regression's coefficients if all of its keys are among
+# these.
 REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
@@ -64,7 +67,10 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
 
 
 def _spell_statistic(record: dict[str, Any]) -> dict[str, Any]:
-    """Spells out a row of fit statistics, as `AIC` for `aic`. Other rows stay."""
+    """Formats a row of fit statistics for print, such as `aic` as `AIC`.
+
+    A row of any other table is returned unchanged.
+    """
     if record.keys() != {"statistic", "value"}:
         return record
     name, value = record["statistic"], record["value"]
@@ -82,7 +88,11 @@ def _group(records: Records, key: str) -> dict[Any, Records]:
 
 
 def _name_group(record: dict[str, Any]) -> dict[str, Any]:
-    """Replaces a row's `by` and `group` with one label, such as `arm=placebo`."""
+    """Labels a row's group with its column and value, such as `arm=placebo`.
+
+    A row names the column that defines the groups in `by`, and its own value of that
+    column in `group`. The label replaces both.
+    """
     if not {"group", "by"} <= record.keys():
         return record
     name = "all" if record["group"] is None else f"{record['by']}={record['group']}"
@@ -92,8 +102,9 @@ def _name_group(record: dict[str, Any]) -> dict[str, Any]:
 def describe_flow(flow: Records) -> Section:
     """Returns the section on how many rows each site read, excluded and used.
 
-    A *site* is one holder of data, which may withhold a small count. A total over the
-    sites is shown only if all of its parts are known.
+    A *site* is one holder of data, which may withhold a count that is small enough to
+    point to individuals. A total over the sites is shown only if every site's count is
+    known.
     """
     counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
     totals = {key: None if None in x else sum(x) for key, x in counts.items()}
@@ -120,7 +131,8 @@ def _describe_cohort(records: Records) -> Section:
             cell += "" if row["share"] is None else f" ({100 * row['share']:.1f})"
         elif row["column"] is not None:
             label, deviation = f"{row['column']}, mean (SD)", row["standard_deviation"]
-            # The first group decides the decimals for all groups in this line.
+            # All groups in this line get the same number of decimals, which follows
+            # from the first group's standard deviation.
             spread = spreads.setdefault(label, deviation)
             cell = "{} ({})".format(*_round_alike([row["mean"], deviation], spread, 1))
         lines.setdefault(label, {})[row["group"]] = cell
@@ -133,8 +145,8 @@ def _describe_cohort(records: Records) -> Section:
 def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list[str]:
     """Formats numbers with the same number of decimals, which is at least `decimals`.
 
-    There are more if that is needed to show two significant digits of `spread`, such as
-    a standard deviation or the width of an interval.
+    `spread` is a standard deviation or the width of an interval. More decimals are used
+    if they are needed to show two significant digits of it.
     """
     if spread:
         decimals = max(decimals, 1 - math.floor(math.log10(spread)))
@@ -168,7 +180,8 @@ def _describe_coefficients(
     """Returns the table and the forest plot of a regression's coefficients.
 
     A multinomial regression has one such section for each class, which `class_name`
-    names. If the model has odds, rate or hazard ratios, the intervals are theirs.
+    names. If the model reports odds, rate or hazard ratios, the intervals and the plot
+    show those ratios instead of the coefficients.
     """
     ratio = next((key for key in rows[0] if key.endswith("_ratio")), None)
     keys = ["coefficient", "lower", "upper"]
@@ -182,8 +195,9 @@ def _describe_coefficients(
         values = [row.get(key) for key in keys]
         numbers = [format_cell(row["coefficient"]), format_cell(error)]
         text, p_value = _format_interval(*values), _format_p_value(row.get("p_value"))
-        # A coefficient of 0 without a standard error was not fitted, as that of a
-        # category's reference level is not.
+        # A coefficient of 0 without a standard error was not fitted. Either it is the
+        # reference level of a categorical column, or its column was left out, as a
+        # constant one is.
         if has_errors and not row["coefficient"] and error is None:
             numbers, p_value, text = ["", ""], "", "reference"
             if name not in references:
@@ -192,7 +206,8 @@ def _describe_coefficients(
             estimates.append(Estimate(format_cell(name), text, *values))
         elif ratio:
             # The intercept's exponential is the baseline odds or rate, and not a ratio.
-            # It is shown only if the model has no other coefficient.
+            # So it stays out of the plot, and the table shows it only if the model has
+            # no other coefficient.
             text = "" if rows[1:] else f"{ratio.removesuffix('_ratio')} {text}"
         table.append([format_cell(name), *numbers, text, p_value])
     if not has_errors:
@@ -208,7 +223,9 @@ def _describe_survival(records: Records, time_name: str) -> Section:
     curves = _group(records, "group")
     times = sorted({row["time"] for row in records})
     if (least := math.ceil(len(times) / MAX_TIMES)) > 1:
-        # The table shows every n-th time, for the n whose time has the fewest digits.
+        # There are too many times, so the table shows every n-th. Of the strides n that
+        # are long enough, it takes the one for which `times[n]` has the fewest digits.
+        # That gives round times, such as 0, 10, 20 rather than 0, 9, 18.
         strides = range(least, 2 * least)
         times = times[:: min(strides, key=lambda i: len(f"{times[i]:f}".strip("0.")))]
     time_name = format_cell(time_name)

@@ -2,8 +2,10 @@
 
     ~/.cache/diamondc/buckets/OWNER/s3/BUCKET/PREFIX
 
-For a run, `OWNER` names the process that holds the copy. For downloaded data, it is the
-word `data`. All code works on the local path, and messages show the URL.
+A bucket is cloud storage, on S3 or Google Cloud Storage. The path above is the copy of
+`s3://BUCKET/PREFIX`. In the copy of a run directory, `OWNER` names the process that
+works on it. In a copy of training data, it is the word `data`. The rest of Diamond
+reads and writes the local path, but messages to the user show the URL.
 """
 
 import os
@@ -40,7 +42,8 @@ def parse_url(name: str | os.PathLike[str]) -> Path | None:
         return None
     bucket, *prefix = text[match.end() :].rstrip("/").split("/")
     if not (_BUCKET.fullmatch(bucket) and all(map(is_plain_name, prefix))):
-        # The text is not repeated, since it may hold a key.
+        # The error does not quote the URL, since the user may have put a secret access
+        # key in it.
         raise UrlError(
             f"write a bucket's URL as `{match[1]}://BUCKET/FOLDER`, without `..`, "
             "`//`, a port or a key: credentials and the endpoint come from the "
@@ -55,7 +58,11 @@ def is_copy(path: Path) -> bool:
 
 
 def is_plain_name(name: str) -> bool:
-    """Returns whether a relative path means the same in a bucket and on a disk."""
+    """Returns whether a relative path means the same in a bucket and on a disk.
+
+    A disk gives a special meaning to `.`, `..` and an empty name between slashes,
+    whereas a bucket takes them literally. Unprintable characters are refused too.
+    """
     return name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 

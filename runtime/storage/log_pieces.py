@@ -5,8 +5,9 @@
 
 A piece's name has the length and the CRC-32 of all that precedes it. A reader starts at
 the first piece, computes the next name from all that it has read, and goes on for as
-long as such a piece exists. A log that is a single object is thus a chain of one. A run
-that was copied from a bucket with another tool has these pieces on a disk, too.
+long as such a piece exists. A log that is a single object is simply a first piece that
+nothing follows. The pieces can also turn up on a local disk, if the user has downloaded
+a run with a tool other than Diamond.
 """
 
 import contextlib
@@ -53,7 +54,10 @@ def open_log(folder: Path, log: str) -> BinaryIO:
 
 
 def join_pieces(folder: Path) -> None:
-    """Replaces the pieces of a run's logs with whole logs. Only its writer may."""
+    """Replaces the pieces of a run's logs with whole logs.
+
+    This deletes the pieces, so only the process that writes the run may call it.
+    """
     pieces = _list_pieces(folder, "*.jsonl.*")
     pieces |= _list_pieces(folder, "student-*/*.jsonl.*")
     for log in set(map(to_log_name, pieces)):
@@ -72,7 +76,7 @@ def _list_pieces(folder: Path, pattern: str) -> set[str]:
 
 
 def _copy_chain(folder: Path, log: str, pieces: set[str], whole: BinaryIO) -> None:
-    """Writes the first piece of a log to `whole`, and each that follows from it."""
+    """Writes a log's pieces to `whole` in order, until the next one is missing."""
     name, crc, unread = log, 0, {log, *pieces}
     while name in unread:
         unread.remove(name)

@@ -23,10 +23,12 @@ class MasksFile:
 
     Attributes:
         is_masked: Whether the run's latest settings mask its sums.
-        roster: At a site, the code that identifies the group of sites with which it has
-            agreed to add up its values.
-        transcripts: At a site, a digest for each checkpoint of all sums that preceded
-            it. Sites with equal digests have received the same sums.
+        roster: At a site, a code that identifies the group of sites with which it has
+            agreed to add up its values. The sites compare this code to confirm who is
+            in the group.
+        transcripts: At a site, one digest for each checkpoint. It covers all sums that
+            the site had received before that checkpoint. Sites with equal digests have
+            received the same sums.
     """
 
     is_masked: bool = False
@@ -62,7 +64,7 @@ def read_masks(run_dir: Path) -> MasksFile:
 
 
 def mark_masked(run_dir: Path, is_masked: bool) -> None:
-    """Records whether the scheme that a run now has is masked."""
+    """Records whether the run's current scheme uses masked sums."""
     if (masks := read_masks(run_dir)).is_masked != is_masked:
         masks.is_masked = is_masked
         masks.write(run_dir)

@@ -1,9 +1,9 @@
-"""Handles the files of a run between sites that other commands need too.
+"""Reads and writes the files that say who takes part in a run between sites.
 
 A *site* is one holder of data. It takes part with `diamondc join` in a run that a
 coordinator holds with `diamondc serve`. The coordinator's `sites.json` has the names
-that `diamondc invite` gave the sites. `presence.json` tells `diamondc status` who is
-waiting for whom.
+that `diamondc invite` gave the sites. `presence.json` records whom a site or the
+coordinator is waiting for, so that `diamondc status` can show it.
 """
 
 import contextlib
@@ -15,7 +15,9 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-VERSION = 2  # Files of version 1 have no number, and lack only fields with defaults.
+# This is the version of the format of these files. A file without a `version` is of
+# version 1. It can be read as it is, since every field that it lacks has a default.
+VERSION = 2
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"
 
@@ -47,7 +49,8 @@ def label_sites(run_dir: Path, *sites: int) -> str:
 def write_presence(run_dir: Path, **presence: Any) -> None:
     """Records who is waiting, for `diamondc status`. Without fields, deletes the file.
 
-    Errors are ignored, since a run should not fail for this report.
+    Errors are ignored, since the file is only informative, and failing to write it
+    should not stop a run.
     """
     with contextlib.suppress(OSError):
         if presence:

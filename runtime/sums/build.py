@@ -73,7 +73,8 @@ def sums(
         init: The first parameters, or a function from the seed to them.
         done: `(before, after) -> bool`, which gets the parameters around an update and
             says whether the run ends. By default, it ends when no parameter has changed
-            by more than `train.tolerance`, relative to 1 or to its size.
+            by more than `train.tolerance`, plus that tolerance times the parameter's
+            own magnitude.
         **optional: `predict`, `measure`, `max_passes` and the rest of `Sums`.
 
     Example:
@@ -98,7 +99,10 @@ def sums(
 def _make_built_in(
     model: Any, columns: Columns, tolerance: float, rules: Rules = CURRENT
 ) -> Sums:
-    """Builds a built-in model, on derived features if the model has `terms`."""
+    """Builds a built-in model, with any transforms of its features.
+
+    The model's setting `terms` lists the transforms, such as logarithms and splines.
+    """
     make = MODELS[type(model)]
     if make is regression and rules.keeps_rough_errors:
         make = partial(regression, refines_errors=False)
@@ -126,5 +130,6 @@ def make_sums(scheme: Scheme, columns: Columns, rules: Rules = CURRENT) -> Sums:
             np.allclose(after[k], x, tolerance, tolerance) for k, x in before.items()
         )
 
-    done: Any = algorithm.done  # `sums` leaves it None by default.
+    # This is None if the user gave `diamond.sums` no `done` function.
+    done: Any = algorithm.done
     return algorithm._replace(done=done or has_settled)

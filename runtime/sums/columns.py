@@ -14,14 +14,17 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import format_value
 from diamond.runtime.tasks.sums_contract import Columns
 
-COLUMNS = "columns"  # key in `inputs.json`, and in a site's summary
+# The description is stored under this key, both in `inputs.json` and in the summary of
+# its data that a site sends to the coordinator.
+COLUMNS = "columns"
 
 
 def describe_columns(scheme: Scheme, data: Dataset) -> Columns:
     """Returns the names of a dataset's features and classes, and its number of rows."""
     state = data.fingerprint.preprocessing
     shapes = data.example_shapes()
-    if COLUMNS in state:  # A coordinator has only what a site has told it.
+    # A coordinator has no data, and uses the description that a site has sent it.
+    if COLUMNS in state:
         columns = read_columns(state)
     elif "layout" in state:
         columns = _describe_table(scheme, state)
@@ -36,7 +39,7 @@ def describe_columns(scheme: Scheme, data: Dataset) -> Columns:
 
 
 def _describe_table(scheme: Scheme, state: Mapping[str, Any]) -> Columns:
-    """Describes a table's features, with the numbers before the categories."""
+    """Describes a table's features, with numeric columns before categorical ones."""
     layout, stats = state["layout"], state["survey"]
     has_codes = isinstance(scheme.model, Factors)
     features: list[str] = []

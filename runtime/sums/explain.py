@@ -14,8 +14,9 @@ from diamond.runtime.sums.passes import Passes
 def rewrite_equations(plan: Plan) -> Plan:
     """Returns the plan with equations that describe a whole pass over the rows.
 
-    The compiler sees only the all-reduce, and would describe it as a step of gradient
-    descent.
+    The equations are the lines in which `diamondc explain` describes a step. The
+    compiler sees only the all-reduce of the sums, so its own equations would describe a
+    step of gradient descent.
     """
     axes = [axis.name for axis in reversed(plan.axes) if axis.size > 1]
     equations = (

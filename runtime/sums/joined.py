@@ -10,11 +10,13 @@ from diamond.runtime.tasks.sums_contract import Arrays, Records, StudyRows, Sums
 
 
 def join_sums(main: Sums, name: str, other: Sums) -> Sums:
-    """Returns a model that predicts and exports as `main`, and has the tables of both.
+    """Returns a model that fits both `main` and `other`, and has the tables of both.
 
-    The parameters and sums of `other` get `name` as a prefix. The sums of `other` are
-    zeros while `main` reads only a sample of the rows, and once `other` is done. The
-    sums of `main` are computed in every pass, since the run logs its loss.
+    Its predictions and its exported parameters are those of `main` alone. The
+    parameters and sums of `other` get `name` as a prefix. A regression may begin with
+    passes that read only a sample of the rows. `other` needs all rows, so its sums are
+    zeros in those passes, and again once it is done. The sums of `main` are computed in
+    every pass, even after it is done, since the run logs its loss.
     """
     prefix, done_key = f"{name}_", f"done_beside_{name}"
     zeros: Arrays = {}
@@ -33,7 +35,9 @@ def join_sums(main: Sums, name: str, other: Sums) -> Sums:
         return main.init(seed) | add_prefix(other.init(seed)) | {done_key: np.zeros(2)}
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
-        if not zeros:  # The first call is the one for the shapes, with a single row.
+        # The first call has a single dummy row, and serves only to find the shapes of
+        # the sums. Zeros of those shapes are kept for the passes that `other` sits out.
+        if not zeros:
             probe = other.statistics(select(params), rows)
             zeros.update({key: np.zeros(np.shape(x)) for key, x in probe.items()})
         sums = other.statistics(select(params), rows) if is_active(params) else zeros

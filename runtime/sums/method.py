@@ -1,7 +1,8 @@
 """Lets the ordinary training loop and engines run a model that learns by sums.
 
-A `Method` tells the core how the steps of a run learn. `BySums` makes each step one
-pass over all rows, by wrapping the engine of gradient descent in a `PassEngine`.
+A `Method` tells the training loop how the steps of a run learn. `BySums` makes each
+step one pass over all rows, by wrapping the engine of gradient descent in a
+`PassEngine`.
 """
 
 import math
@@ -50,7 +51,8 @@ class PassEngine(Wrapper):
         self._gather = partial(gather_results, peers)
 
     def is_compiled(self, state: Any) -> bool:
-        # The loop need not announce compilation, which is short beside a pass.
+        # Answering True keeps the loop from telling the user that it is compiling,
+        # which takes little time compared with a pass.
         return True
 
     def step(self, state: Any, batch: Batch) -> tuple[Any, Outputs]:
@@ -65,7 +67,8 @@ class PassEngine(Wrapper):
         return self.engine.conclude(state, run, step)
 
     def plan_resharding(self, saved: Meta, meta: Meta) -> None:
-        # Another mesh needs no resharding, since every device has the whole state.
+        # Every device has the whole state, so a run can resume on a different mesh
+        # without resharding its checkpoint.
         return None
 
 
@@ -96,10 +99,10 @@ class BySums(Method):
 
 
 def open_session(scheme: Scheme, data: Dataset, options: ReadOptions) -> Session:
-    """Binds a scheme's model to its data, and caps the steps at the model's bound.
+    """Binds a scheme's model to its data, and limits the number of steps.
 
-    A step is one pass over the rows. The session's scheme has no more steps than the
-    model's `max_passes`.
+    A step is one pass over the rows. A model may state in `max_passes` the most passes
+    that it can need. The returned session's scheme then has no more steps than that.
     """
     columns = describe_columns(scheme, data)
     if isinstance(scheme.model, Logistic) and not columns.classes:

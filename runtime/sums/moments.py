@@ -1,11 +1,12 @@
 """Computes means and covariances from sums, even for columns with a large mean.
 
-`sum(x^2) - n * mean^2` cancels if the mean is far larger than the spread. So rows are
-summed about a center, which starts at zero. If that turns out to be too far from the
-mean, the model moves it there and repeats the pass over the rows. The *Gram matrix* is
-the weighted sum of the outer products of `[1, x - center]`, so its first row holds the
-total weight and the columns' sums. The *scatter matrix* is the covariance matrix times
-the total weight. Symmetric matrices are sent as their lower triangles.
+`sum(x^2) - n * mean^2` loses its precision to cancellation if the mean is far larger
+than the spread, or standard deviation. So a *center*, which starts at zero, is
+subtracted from each row before summing. If the center turns out to be too far from the
+mean, the model sets it to the mean and repeats the pass over the rows. The *Gram
+matrix* is the weighted sum of the outer products of `[1, x - center]`, so its first row
+holds the total weight and the columns' sums. The *scatter matrix* is the covariance
+matrix times the total weight. Symmetric matrices are sent as their lower triangles.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,12 +21,14 @@ from diamond.runtime.tasks.sums_contract import LOSS, Columns
 
 Array = NDArray[Any]
 # Sums count as accurate if the variance is at least this share of the second moment.
-# The subtraction then loses at most three digits.
+# Subtracting the squared mean from the second moment then loses at most three digits.
 MIN_VARIANCE_SHARE = 1e-3
-# A spread under this fraction of the mean is the rounding error of that mean.
+# A spread under this fraction of the mean is only rounding error, so its column counts
+# as constant.
 ROUNDING = 1e-13
 MAX_NAMED_COLUMNS = 8
-# A square matrix with this many rows takes 200 MB in fp64.
+# A model may have at most this many unknowns. Its sums form a square matrix with a row
+# for each unknown, which at this size takes 200 MB in fp64.
 MAX_UNKNOWNS = 5000
 
 
@@ -34,7 +37,8 @@ class Moments(NamedTuple):
 
     mean: Array  # [features]
     spread: Array  # [features]: the standard deviation, and 0 for a constant column
-    is_accurate: bool  # If not, the pass must be repeated about `mean`.
+    # If this is False, the pass must be repeated with `mean` as the center.
+    is_accurate: bool
 
 
 def find_moments(center: Array, weight: float, sums: Array, squares: Array) -> Moments:
@@ -55,7 +59,10 @@ def split_gram(center: Array, gram: Array) -> tuple[Moments, Array]:
 
 
 def find_scatter(gram: Array, about_mean: bool = True) -> Array:
-    """Returns the columns' sums of products, about their means or else the center."""
+    """Returns the sums of products of the columns' deviations from their means.
+
+    If `about_mean` is False, the deviations are from the Gram matrix's center instead.
+    """
     sums = gram[0, 1:] * about_mean
     return np.asarray(gram[1:, 1:] - np.outer(sums, sums / gram[0, 0]))
 
@@ -126,7 +133,7 @@ def get_units(columns: Columns) -> tuple[Array, Array]:
 
 
 def weigh_loss(losses: Any, batch: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the held-out loss as a metric, weighted like that of training."""
+    """Returns the held-out loss as a metric, with rows weighted as in training."""
     return {LOSS: losses * batch.get(EXAMPLE_WEIGHT, 1)}
 
 
@@ -145,7 +152,10 @@ def name_columns(names: Iterable[str]) -> str:
 
 
 def make_table(names: Sequence[str], values: dict[str, Array]) -> list[dict[str, Any]]:
-    """Returns a record for each name, with its entry of each array if finite."""
+    """Returns a table with a row for each name, and a column for each array.
+
+    A value that is not finite becomes None.
+    """
     return [
         {"column": name}
         | {k: float(x[i]) if np.isfinite(x[i]) else None for k, x in values.items()}

@@ -33,7 +33,9 @@ from diamond.runtime.training.engine import FitError
 # The state has two entries beside the model's parameters: the vector in which the
 # all-reduce leaves the totals, and whether the model is done.
 TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
-CHUNK_VALUES = 2**16  # With a temporary or two, a chunk fits in the L2 cache.
+# A chunk of rows has about this many values, so that it fits in the CPU's L2 cache
+# together with a temporary array or two.
+CHUNK_VALUES = 2**16
 StepFn = Callable[[State, Batch], tuple[State, Any]]
 
 
@@ -41,14 +43,19 @@ StepFn = Callable[[State, Batch], tuple[State, Any]]
 class PassDataset(SiteDataset):
     """The sites' data as the compiled step sees it, with one row for each device.
 
-    That row holds the device's index, `shard`, and room for its `sums`.
+    A row has two fields: `shard` is the device's index, and `sums` is the vector that
+    the device contributes to the all-reduce.
     """
 
     shape: tuple[int, int] = (1, 0)
 
     @property
     def evaluates_by_site(self) -> bool:
-        """True, since a program whose batches have no examples cannot evaluate any."""
+        """True, so that each site evaluates its held-out rows by itself.
+
+        The compiled program cannot evaluate them, since its batches hold sums instead
+        of examples.
+        """
         return True
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
@@ -57,7 +64,7 @@ class PassDataset(SiteDataset):
         return {"shard": shards, "sums": np.zeros((len(shards), self.shape[1]))}
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes of `batch_at`, which are not those of `held_out`."""
+        """Returns the shapes of a batch of sums. Held-out batches still hold rows."""
         return {
             "shard": jax.ShapeDtypeStruct(self.shape[:1], np.int32),
             "sums": jax.ShapeDtypeStruct(self.shape, np.float64),
@@ -73,8 +80,9 @@ class Passes:
         data: The opened data. If a site has several devices, they divide its rows.
         num_devices: The size of the mesh.
         seed: The seed of the initial parameters.
-        takes_views: Whether the model may get views of the data instead of copies. Its
-            sums must then be the same, bit for bit, in either memory order.
+        takes_views: Whether the model may get views of the data instead of copies. A
+            view may be row-major or column-major, so this is safe only for a model
+            whose sums are the same, bit for bit, in both layouts.
 
     Attributes:
         shapes: The shape of each statistic.
@@ -83,7 +91,7 @@ class Passes:
         task: The stand-in for a model, loss and optimizer that the step trains.
 
     Raises:
-        ValueError: If the model's functions do not keep the contract.
+        ValueError: If the model's functions do not return what `Sums` requires of them.
     """
 
     def __init__(
@@ -96,7 +104,10 @@ class Passes:
         takes_views: bool = False,
     ) -> None:
         self._takes_views = takes_views
-        self.min_rows, self.may_sample = 1, True  # unless a policy says otherwise
+        # A site's policy may change these two later. `min_rows` is the fewest rows that
+        # a count other than 0 may cover, and `may_sample` allows a pass to estimate its
+        # sums from a sample of the rows.
+        self.min_rows, self.may_sample = 1, True
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
@@ -105,9 +116,12 @@ class Passes:
         with np.errstate(all="ignore"):
             probe = sums.statistics(self._start, make_rows(zeros, data.num_classes))
         self.shapes = {k: x.shape for k, x in _to_arrays(probe, "`statistics`").items()}
-        # The last number is the weight of the rows, by which the loss is divided.
+        # The vector of sums has one more entry at its end. It holds the total weight of
+        # the rows, by which the summed loss is divided to give its mean.
         size = sum(map(math.prod, self.shapes.values())) + 1
-        # Adding up large statistics must not cost more than computing them.
+        # Each chunk yields `size` sums, which must be added to a running total. A chunk
+        # therefore has at least as many values, or the adding would take longer than
+        # computing the sums.
         self._chunk_rows = max(max(CHUNK_VALUES, size) // max(width, 1), 256)
         if not isinstance(data, SiteDataset):
             counts = SiteCounts(columns.num_rows, count_held_out(data), {})
@@ -198,7 +212,9 @@ class Passes:
             )
         elif part == 0:
             blocks = join_blocks(list_blocks(data, size, 0, 1))
-        else:  # The site's first device has all of its rows.
+        else:
+            # The model needs the site's rows in one chunk. The site's first device
+            # reads them all, so its other devices have nothing to sum.
             blocks = []
         is_rough = self.may_sample and self.sums.is_rough(params)
         return add_up(summarize, data, blocks, is_rough)
@@ -237,7 +253,9 @@ class Passes:
             loss=lambda params, batch: params[TOTALS] @ batch["sums"][0],
             measure=measure,
             report=sums.report,
-            optimizer=optax.identity(),  # adds the mean to `TOTALS`, which was zero
+            # This optimizer adds the mean "gradient" to `TOTALS` unchanged. `TOTALS` is
+            # zero before each step, so afterwards it holds that mean.
+            optimizer=optax.identity(),
             dims=None,
             module=make_module,
             export=export,

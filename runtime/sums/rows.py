@@ -23,7 +23,9 @@ from diamond.runtime.tasks.sums_contract import StudyRows
 
 # Data in memory is cut into blocks of this many chunks.
 CHUNKS_PER_BLOCK = 32
-# Each thread holds a piece of a table in memory, and more would wait for the GIL.
+# The number of threads is limited for two reasons. Each thread holds a piece of the
+# table in memory. And further threads would gain nothing, since they would mostly wait
+# for Python's global interpreter lock.
 MAX_THREADS = 4
 
 
@@ -40,13 +42,17 @@ def add_up(
     blocks: list[Block],
     is_rough: bool,
 ) -> Any:
-    """Returns the sum of `function` over the chunks of some of a site's `blocks`.
+    """Returns the sum of `function` over all chunks of the given `blocks`.
 
-    The sum is 0 without rows, and does not depend on the number of threads. If
-    `is_rough`, it may be estimated from the start of each block.
+    The sum is 0 without rows, and does not depend on the number of threads. `is_rough`
+    says that the model needs only an estimate, as a logistic regression does to find
+    its starting point. A site with a million rows or more then reads about the first
+    sixteenth of each block, and multiplies that sum by the ratio of the block's rows to
+    the rows read.
     """
     survey = data.fingerprint.preprocessing.get("survey")
-    # A table's reader has divided the weights by their mean, which `unit` undoes.
+    # The code that reads a table divides the rows' weights by their mean. Models need
+    # the original weights, so they are multiplied by that mean, `unit`, again.
     unit = (survey.total_weight / survey.num_train if survey else 0.0) or 1.0
     num_rows = data.num_examples or 0
     share = count_sampled_rows(num_rows) / num_rows if is_rough else 1.0
@@ -60,7 +66,8 @@ def add_up(
                 return total * (block.num_rows / count)
         return total
 
-    # Blocks run in parallel already, and idle threads of BLAS would spin.
+    # The blocks already run in parallel, so BLAS is limited to one thread. Its own idle
+    # threads would otherwise keep the cores busy while they wait.
     with _find_libraries().limit(limits=1, user_api="blas"):
         return sum(_start_threads().map(add_block, blocks))
 
@@ -68,12 +75,17 @@ def add_up(
 def list_blocks(
     data: Any, size: int, part: int, num_parts: int, *, as_views: bool = False
 ) -> list[Block]:
-    """Returns the blocks of one device, which has one of `num_parts` of a site's rows.
+    """Returns the blocks of rows that one device is responsible for.
+
+    A site's rows are divided into `num_parts` shares, one for each of its devices, and
+    `part` is the index of this device's share.
 
     A chunk has at most `size` rows. With `as_views`, consecutive rows of arrays in
     memory are not copied.
     """
-    if hasattr(data, "iter_chunks"):  # Importing its class would require pyarrow.
+    # Only a table's dataset has `iter_chunks`. An `isinstance` test would have to
+    # import that dataset's class, and with it pyarrow, which other data does not need.
+    if hasattr(data, "iter_chunks"):
         counts = list(enumerate(data.train_counts.tolist()))[part::num_parts]
         return [Block(n, data.iter_chunks(index, size)) for index, n in counts if n]
     if not isinstance(data, ArrayDataset):
@@ -88,7 +100,11 @@ def list_blocks(
     can_view = as_views and all(isinstance(x, np.ndarray) for x in data.arrays.values())
 
     def read(rows: Any) -> Batch:
-        """Reads rows directly, since `batch_at` would narrow them to 32 bits."""
+        """Reads the rows with these indices straight from the arrays.
+
+        The dataset's own method for batches, `batch_at`, would convert 64-bit values to
+        32 bits, and the sums need their full precision.
+        """
         if can_view and (np.diff(rows) == 1).all():
             rows = slice(rows[0], rows[-1] + 1)
         return {name: array[rows] for name, array in data.arrays.items()}
@@ -110,7 +126,7 @@ def join_blocks(blocks: list[Block]) -> list[Block]:
 def make_rows(
     batch: Batch, num_classes: int | None, weight_unit: float = 1.0
 ) -> StudyRows:
-    """Converts a batch of any kind of data to the types of the contract."""
+    """Converts a batch to the `StudyRows` that a model's `statistics` takes."""
     x = np.asarray(batch["x"], np.float64)
     count = len(x)
     y = batch["y"] if "y" in batch else np.zeros(count)
@@ -131,7 +147,11 @@ def make_rows(
 
 @functools.cache
 def _start_threads() -> ThreadPoolExecutor:
-    """Returns the one pool of all passes, since Arrow keeps memory for each thread."""
+    """Returns the pool of threads that all passes share.
+
+    Arrow keeps memory for each thread that has used it, so new threads for each pass
+    would waste memory.
+    """
     has_affinity = hasattr(os, "sched_getaffinity")
     count = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
     return ThreadPoolExecutor(min(count, MAX_THREADS), "diamond-pass")

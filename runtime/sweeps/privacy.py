@@ -17,9 +17,14 @@ _CHOICE = "this model's choice among "
 
 
 def count_spent(search: Search) -> dict[str, Any] | None:
-    """Returns the `epsilon` and `delta` of all `trials`, or None without privacy."""
-    # A private sweep must have a `policy` that limits its budget. The search's ledger
-    # therefore has every trial, including those that were pruned or have failed.
+    """Returns the trials' total `epsilon` and `delta`, and their number.
+
+    The result is None if the search is not private.
+    """
+    # A private sweep must state a `policy` that limits its total budget, and every
+    # trial books its share in that policy's ledger before it trains. The ledger, which
+    # is in the search's directory, therefore has all trials, including those that were
+    # stopped early or have failed.
     ledger = read_ledger(search.directory / PRIVACY_FILE)
     if not ledger.runs:
         return None
@@ -40,8 +45,9 @@ def describe_choice(search: Search) -> str | None:
 def record_choice(search: Search) -> None:
     """Adds the sentence of `describe_choice` to the best trial's stored guarantee.
 
-    It is listed among what the trial's own `epsilon` does not cover, where `diamondc
-    status` and `diamondc report` show it. It replaces any earlier such sentence.
+    The guarantee has a list of what the trial's own `epsilon` does not cover, which
+    `diamondc status` and `diamondc report` show. The sentence goes into that list. It
+    replaces the one from any earlier call.
     """
     if (best := search.best) and (choice := describe_choice(search)):
         with edit_ledger(search.find_run(best) / PRIVACY_FILE) as ledger:

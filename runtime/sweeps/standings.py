@@ -34,7 +34,8 @@ class Standings:
         sign: 1 if a lower metric is better, -1 if a higher one is, and 0 if the journal
             does not say.
         domains: For each setting that varies, its range or its list of values.
-        trials: The trials in the order of their start. Only the last may be paused.
+        trials: The trials in the order of their start. Only the last can be *paused*,
+            which means that it was interrupted and can be resumed.
     """
 
     name: str
@@ -86,7 +87,9 @@ def read_standings(directory: Path) -> tuple[Standings, dict[str, Any]]:
             search = Standings(
                 saved["name"], saved["metric"], saved["sign"], (*domains,)
             )
-        else:  # An older journal has only the trials.
+        else:
+            # A journal from an earlier release has no such entry, so the names of the
+            # varied settings are taken from its first trial.
             first = journal.get(("trial", 1))["values"]
             domains = (Choice(name, (first[name],)) for name in first)
             search = Standings(directory.name, "metric", 0, (*domains,))

@@ -1,8 +1,9 @@
-"""Words the command that installs one of Diamond's extras.
+"""Builds the command that installs an *extra*, a group of optional dependencies.
 
 Diamond is not on PyPI, so a command that asks for `diamondc` by name may find nothing,
-or a stranger's package. The command names the clone that Diamond was installed from
-instead. Without that clone, it names the packages that the extra consists of.
+or a stranger's package. The command names the local Git clone that Diamond was
+installed from instead. Without that clone, it names the packages that the extra
+consists of.
 """
 
 import contextlib
@@ -66,7 +67,8 @@ def _name_clone(installed: "Distribution", extra: str) -> list[str]:
         version = project["project"]["version"]
     except (OSError, ValueError, KeyError, TypeError):
         return []
-    # A clone that has moved on to another release would replace Diamond itself.
+    # If the clone now holds another release, installing from it would replace Diamond
+    # itself and not just add the extra. So such a clone is not used.
     if version != installed.version:
         return []
     # Without `-e`, pip would turn an editable installation into a copy.

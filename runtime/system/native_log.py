@@ -1,7 +1,8 @@
 """Manages the temporary file that receives what XLA, Gloo and NCCL write to stderr.
 
-The file has a name from the start, so that its text outlives a process that is killed.
-It is deleted after a normal exit, and after any other exit if it is empty.
+These libraries are native code, so the file is called the *native log*. It is an
+ordinary named file and not an anonymous one, so that its text outlives a process that
+is killed. It is deleted after a normal exit, and after any other exit if it is empty.
 """
 
 import atexit
@@ -18,12 +19,15 @@ _DELETE_IF_EMPTY = 'trap "" INT TERM HUP USR1; read -r _; [ -s "$0" ] || rm -f "
 
 
 def keep_fatal_messages() -> None:
-    """Overrides the variables that would make jaxlib abort without saying why.
+    """Overrides environment variables that would let jaxlib abort without a message.
 
-    XLA and gRPC share one logger, which `GRPC_VERBOSITY=NONE` turns off altogether, as
-    does a `TF_CPP_MIN_LOG_LEVEL` above 3. The first is inherited from any program that
-    has imported Diamond's network code. gRPC sets the logger's level when JAX connects
-    the processes, which is after XLA has set it, so its variable overrides both.
+    XLA and gRPC share one logger. `GRPC_VERBOSITY=NONE` silences it altogether, even
+    for fatal errors, and so does a `TF_CPP_MIN_LOG_LEVEL` above 3. A process can have
+    the first setting without the user's doing, since Diamond's network code sets it and
+    child processes inherit it.
+
+    gRPC sets the logger's level when JAX connects the processes, which is after XLA has
+    set it. Setting `GRPC_VERBOSITY=ERROR` therefore undoes either cause.
     """
     level = os.environ.get("TF_CPP_MIN_LOG_LEVEL", "")
     default = "NONE" if level.isdecimal() and int(level) > 3 else ""
@@ -34,8 +38,10 @@ def keep_fatal_messages() -> None:
 def redirect_stderr() -> Path:
     """Points file descriptor 2 at a new log, and returns the log's path."""
     descriptor, name = tempfile.mkstemp(prefix="diamondc-", suffix=".log")
-    # A process that is killed cannot tidy up, so a shell does it. The writing end of
-    # the pipe stays open until the kernel closes it, however this process ends.
+    # A process that is killed cannot tidy up, so a separate shell deletes the log if it
+    # is empty. The shell reads from a pipe whose writing end this process keeps open.
+    # The kernel closes that end however this process ends, which tells the shell to go
+    # ahead.
     reader, _ = os.pipe()
     with contextlib.suppress(OSError):  # A minimal container may have no shell.
         os.posix_spawn(
@@ -43,7 +49,9 @@ def redirect_stderr() -> Path:
             ["sh", "-c", _DELETE_IF_EMPTY, name],
             os.environ,
             file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)],
-            setpgroup=0,  # The supervisor kills the whole group of a worker.
+            # The shell gets its own process group. Whatever supervises this process
+            # kills its whole group, and the shell must survive that.
+            setpgroup=0,
         )
     os.close(reader)
     os.dup2(descriptor, 2)
@@ -56,11 +64,13 @@ def redirect_stderr() -> Path:
 def recover(log: Path) -> str:
     """Returns the text of this process's log, and restores the file if it is gone.
 
-    An abort can follow the deletion, since JAX waits for its peers at the very end of
-    an exit. The text is therefore read through the descriptor, which is still open.
+    A normal exit deletes the log. After that, JAX still waits for the run's other
+    processes, and may abort. The text is therefore read through file descriptor 2,
+    which stays open even if the file has been deleted.
     """
     output = os.pread(2, os.fstat(2).st_size, 0)
-    with contextlib.suppress(OSError):  # Usually, the file still exists.
+    # Usually the file still exists. `touch` then fails, and the file is left as it is.
+    with contextlib.suppress(OSError):
         log.touch(0o600, exist_ok=False)
         log.write_bytes(output)
     return output.decode(errors="replace")

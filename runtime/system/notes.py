@@ -2,7 +2,7 @@
 
 A note is a line of text that is handed to a `NoteFn`, such as `print` or the method
 `note` of a `Progress`. A warning is a `WarningNote`, so that code which shows only
-warnings, such as a sweep, can tell one without reading its words.
+warnings, such as a sweep, can recognize a warning by its type instead of its text.
 """
 
 from collections.abc import Callable
@@ -14,12 +14,13 @@ _PREFIX = "warning: "
 class WarningNote(str):
     """A note that the user should see even where other notes are dropped.
 
-    Any string that is made from it is a plain note again, so make the warning last.
+    Formatting or concatenating it gives a plain `str`, which is no longer a warning. So
+    finish the text first, and call `as_warning` last.
     """
 
     @property
     def message(self) -> str:
-        """Returns the text without the word that marks it for the user."""
+        """Returns the text without its leading "warning: "."""
         return self.removeprefix(_PREFIX)
 
 

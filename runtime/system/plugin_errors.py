@@ -2,7 +2,8 @@
 
 A plugin is a user's Python file that adds a model, a loss or the like. If it raises an
 exception, a command shows the plugin's line and does not report a bug. Only the command
-line registers plugins, so a caller from Python gets the original exception.
+line records which files are plugins. A Python program that calls Diamond therefore gets
+the original exception.
 """
 
 import linecache
@@ -34,7 +35,9 @@ def list_plugin_files(folders: Iterable[Path]) -> set[str]:
         for name, module in list(sys.modules.items()):
             file = getattr(module, "__dict__", {}).get("__file__")
             package = name.partition(".")[0]
-            # The name must match, since the folder may also hold a virtual environment.
+            # Lying somewhere under the folder is not enough, since the folder may also
+            # hold a virtual environment with other libraries. The file must be where
+            # the module's name would put it, directly in the folder.
             if file and package not in ("diamond", "__main__"):
                 path, root = Path(file).resolve(), folder / package
                 if path == folder / f"{package}.py" or path.is_relative_to(root):
@@ -43,15 +46,19 @@ def list_plugin_files(folders: Iterable[Path]) -> set[str]:
 
 
 def as_plugin_failure(error: BaseException) -> Failure | None:
-    """Returns a failure that shows the line, if a plugin raised `error` or its cause.
+    """Returns an error for the user that shows the plugin's line, or else None.
 
-    It is an `InvalidSchemeError`, unless the plugin has met an `OSError`.
+    The result is None unless a plugin raised `error` or one of its causes.
+
+    The error is an `InvalidSchemeError`, unless an `OSError` is among the causes. It is
+    then a `RunError` or a `SetupError`.
 
     Example:
         >>> as_plugin_failure(KeyError("from no plugin"))
     """
     is_worded = isinstance(error, Failure)
-    # The training loop adds what it has saved to an error of the data.
+    # The training loop wraps a `DataError` in another error, which says what was saved.
+    # So the cause is checked too.
     is_of_data = isinstance(error, DataError) or isinstance(error.__cause__, DataError)
     if is_worded and not (is_of_data or isinstance(error, InvalidSchemeError)):
         return None
@@ -80,17 +87,21 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
 def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | None:
     """Returns the innermost line in `files` that is to blame for `error`, if any."""
     frames = traceback.walk_tb(error.__traceback__)
-    # A name that a module lacks is the mistake of whoever asked for it.
+    # A module's `__getattr__` raises `AttributeError` for a name that it lacks. The
+    # mistake is in the code that asked for the name, so the frames of the lookup are
+    # skipped.
     asked = ("__getattr__", "import_moved") if type(error) is AttributeError else ()
     places = [
         (f.f_code.co_filename, n) for f, n in frames if f.f_code.co_name not in asked
     ]
-    # JAX keeps only the text of the traceback of a callback from a compiled program.
+    # If a compiled program calls back into Python and that call fails, JAX keeps the
+    # traceback only as text in its message. So files and lines are read from the
+    # message too.
     quoted = re.findall(r'File "(.+)", line (\d+)', str(error))
     places += [(file, int(line)) for file, line in quoted]
-    # Diamond refuses a plugin's arguments with these two types of error, so they are
-    # the plugin's fault. Any other error that arises in Diamond is Diamond's own, even
-    # if a plugin made the call.
+    # Diamond raises `ValueError` or `TypeError` when a plugin passes it bad arguments,
+    # so these errors are the plugin's fault. Any other error that arises in Diamond is
+    # Diamond's own, even if a plugin made the call.
     is_refusal = isinstance(error, ValueError | TypeError)
     for file, line in reversed(places):
         if file in files:

@@ -29,9 +29,11 @@ class DescribedTable(Table):
     a changed description makes the table be read again.
 
     Attributes:
-        columns: The described columns, each with all its missing values as text.
-        digest: A name and a hash of the description. Checkpoints store them, so that a
-            run notices when it is resumed with another description.
+        columns: The columns that the site has described. Each lists, as text, all
+            values that mean "missing" in it, including those that apply to the whole
+            table.
+        digest: A label for messages, and a hash of the description. Checkpoints store
+            them, so that a run notices when it is resumed with another description.
     """
 
     columns: tuple[SiteColumn, ...] = ()
@@ -75,7 +77,8 @@ def _list_settings(term: Table | SiteData) -> dict[str, Any]:
 def _add_missing(column: SiteColumn, missing: tuple[str, ...]) -> SiteColumn:
     """Adds the table's missing values to those of one column.
 
-    A value that the column lists among its codes has a meaning, and is not added.
+    A column's `codes` map the site's own values to the scheme's. A value that is mapped
+    there has a meaning in this column, so it is not added as missing.
     """
     coded = select_names((x for code in column.codes for x in code.own), missing)
     values = (*column.missing_values, *(x for x in missing if x not in coded))
@@ -88,7 +91,10 @@ def get_columns(config: object) -> tuple[SiteColumn, ...]:
 
 
 def get_digests(config: Table) -> dict[str, str]:
-    """Returns what a description adds to the digests of a table's files."""
+    """Returns the description's hash by its label, or nothing without a description.
+
+    It is stored in checkpoints together with the hashes of the table's files.
+    """
     return dict([config.digest]) if isinstance(config, DescribedTable) else {}
 
 

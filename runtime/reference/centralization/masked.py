@@ -1,10 +1,14 @@
 """NumPy reference for `int8` under `allreduce(masked = true)`.
 
 Under secure aggregation, each of N members adds random masks to what it sends. The
-masks cancel in the sum, so other kinds of compression give their usual mean, up to
-rounding. `int8` differs, since its integers can be added only if all members use the
-same scale for a block. With p_i the values of member i plus its residual e_i of error
-feedback:
+masks cancel in the sum, so other codecs give the same mean as without masks, up to
+rounding, and need no reference of their own. `int8` differs, since its integers can be
+added only if all members use the same scale for a block of values. That scale comes
+from the sum of the members' largest magnitudes, which is itself a masked sum, of
+fixed-point numbers with 80 fractional bits. L is the largest integer that this sum may
+map to. It leaves room for each member's rounding, so that the integers' sum cannot
+overflow. For one block, let p_i be the values of member i plus its residual e_i of
+error feedback, and C(p) what is left of p after encoding and decoding:
 
     L     = 127 - ceil(N/2), or 32767 - ceil(N/2) for more than 16 members
     scale = sum_i (floor(2^80 max |p_i|) + 1) / (2^80 L)
@@ -48,7 +52,10 @@ def average_on_common_scale(
 
 
 def _quantize(blocks: Array) -> tuple[Array, Array]:
-    """Returns the levels of `[member, block, value]`, and each block's scale."""
+    """Returns the integers that encode `blocks`, and the scale of each block.
+
+    `blocks` has the shape `[member, block, value]`.
+    """
     num_members = len(blocks)
     max_level = (127 if num_members <= 16 else 32767) - math.ceil(num_members / 2)
     largest = np.abs(blocks).max(axis=2, keepdims=True).astype(np.float64)

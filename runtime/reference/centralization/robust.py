@@ -8,8 +8,9 @@ the median y, and repeats three times
 
     y <- y + (1/N) sum_i (v_i - y) min(1, r / |v_i - y|)
 
-where r is the (f + 1)-th largest of the lengths |v_i - y|. A member whose length is not
-finite adds nothing, unless r is not finite either.
+where r is the (f + 1)-th largest of the lengths |v_i - y|. So no member pulls y further
+than r / N. A member whose length is NaN or infinite is left out of the sum. If r itself
+is NaN or infinite, more than f members are faulty, and nothing is clipped or left out.
 
 References:
     Yin, Chen, Ramchandran and Bartlett, "Byzantine-robust distributed learning", arXiv
@@ -36,7 +37,9 @@ def reduce_robustly(
     context: ExchangeContext,
 ) -> tuple[Leaves, list[Any]]:
     """Returns the robust mean of `values[member][leaf]`, and the codecs' new states."""
-    if isinstance(codec, TopK):  # What a member sends is its mean with nobody else.
+    # The reference for top-k has only an all-reduce. Applied to one member alone, it
+    # returns what that member sends.
+    if isinstance(codec, TopK):
         alone = [
             compression.all_reduce(codec, [leaves], [state], context)
             for leaves, state in zip(values, states, strict=True)
@@ -65,7 +68,7 @@ def trim(arrays: Sequence[Array], faulty: int) -> Array:
 
 
 def clip(arrays: Sequence[Array], faulty: int) -> Array:
-    """Returns the clipped mean of whole arrays."""
+    """Returns the clipped mean, where a length is the norm over a whole array."""
     center = take_median(arrays)
     for _ in range(3):
         with np.errstate(over="ignore", invalid="ignore"):

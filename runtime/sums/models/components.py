@@ -1,9 +1,10 @@
 """`components`: finds principal components, the covariance's leading eigenvectors.
 
-One pass over the rows sums the matrix. If a column's mean is far larger than its
-spread, that sum has lost digits, and the pass is repeated about the mean. Each site, or
-holder of data, sends `(features + 1) * (features + 2) / 2` numbers a pass. As in
-scikit-learn, the sign of a component is chosen so that its largest entry is positive.
+One pass over the rows sums the products from which the covariance matrix follows. If a
+column's mean is far larger than its spread, those sums lose precision, so the pass is
+repeated with the means subtracted from the rows. Each site, or holder of data, sends
+`(features + 1) * (features + 2) / 2` numbers a pass. As in scikit-learn, the sign of a
+component is chosen so that its largest entry is positive.
 """
 
 from collections.abc import Mapping
@@ -47,13 +48,16 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         if not spread.any():
             names = moments.name_columns(columns.features)
             raise FitError(f"all rows have the same {names}: choose other `inputs`")
-        # LAPACK keeps the digits of small eigenvalues if the large columns come first.
+        # LAPACK computes small eigenvalues more accurately if the columns with the
+        # largest spread come first.
         order = np.argsort(-spread)
         values, vectors = np.linalg.eigh(scatter[np.ix_(order, order)])
         values = np.maximum(values[::-1], 0)
         vectors = vectors[np.argsort(order), ::-1].T[:rank]
         largest = vectors[np.arange(rank), np.abs(vectors).argmax(1)]
-        # Weights count as repeated rows, unless they add up to less than the rows.
+        # The unbiased variance divides by n - 1. A row of weight w counts as w rows, so
+        # n is the total weight. Small weights could bring that total down to 1 or less,
+        # so n is never taken below the number of rows.
         count = max(columns.num_rows, gram[0, 0])
         unbiased = count / max(count - 1, 1)
         return {

@@ -1,8 +1,10 @@
 """`describe`: the counts, shares, means and standard deviations of each group.
 
-The first pass over the rows finds the means, and the second sums squares about them,
-which loses no digits. Categories, classes and events are columns of 0 and 1, whose mean
-is a share.
+A group is the rows that have the same value in the column that the setting `by` names.
+The first pass over the rows finds the means. The second sums the squared deviations
+from them, which is more accurate than deriving variances from raw squares. Each level
+of a categorical column, each class of the target, and the event of a survival study
+become columns of 0 and 1, whose mean is a share of the rows.
 """
 
 from collections.abc import Callable
@@ -91,7 +93,8 @@ class _Description:
     def __init__(self, columns: Columns, by: str | None) -> None:
         self.columns, self.groups = columns, find_groups(by, columns)
         self.names = list(dict.fromkeys([None, *self.groups.names]))
-        # The column and the level of each line. The first is the size of the group.
+        # The column and the level of each line. The first line has neither, and counts
+        # the rows of the group.
         self.lines: list[tuple[str | None, str | None]] = [(None, None)]
         for name, variable in Design((), columns).variables.items():
             self.lines += [(name, level) for level in variable.levels or [None]]
@@ -139,7 +142,9 @@ class _Description:
     def tabulate(self, params: Arrays) -> Records:
         table, (has_events, _) = [], params["notes"]
         for i, (column, level) in enumerate(self.lines[: None if has_events else -1]):
-            if column in ("", self.groups.column):  # "" is a target that is not set.
+            # The column that defines the groups needs no line. The name "" is the
+            # target's if the table has no target, so it gets no line either.
+            if column in ("", self.groups.column):
                 continue
             for k in np.flatnonzero(params["weight"]):
                 rows, mean = int(params["rows"][k, i]), float(params["mean"][k, i])

@@ -9,8 +9,8 @@ it grows with the number of ratings, as in Zhou et al., "Large-scale parallel
 collaborative filtering for the Netflix prize" (2008).
 
 Each site, or holder of data, sends `max(users, items) * (rank + 1) * (rank + 2) / 2`
-numbers a pass. Each sum covers the ratings of a single user or item, so the sums do not
-hide individual users.
+numbers a pass. Each sum covers the ratings of a single user or item, so whoever
+receives the sums can learn about individual users.
 """
 
 from collections.abc import Mapping
@@ -29,13 +29,15 @@ SIDES = ("users", "items")
 
 def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
     """Builds the model, which needs exactly two categorical columns."""
-    if len(columns.categories) != 2:  # A wildcard may have matched more.
+    # The scheme lists two names, but one with a `*` may match several columns.
+    if len(columns.categories) != 2:
         names = moments.name_columns(columns.categories)
         raise ValueError(f"`factors` needs two `categories`, but has {names}")
     rank, sizes = term.rank, [len(values) for values in columns.categories.values()]
 
     def init(seed: int) -> Arrays:
-        # Most ratings are positive, and then so is the leading factor.
+        # Ratings are mostly positive, so the leading factor of the solution is too.
+        # Positive initial values are therefore closer to that solution.
         items = np.abs(np.random.default_rng(seed).normal(size=(sizes[1], rank)))
         return {
             "users": np.zeros((sizes[0], rank)),
@@ -86,7 +88,11 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
         }
 
     def predict(params: Any, x: jax.Array) -> jax.Array:
-        """Predicts ratings. A user or an item without training rows gets the mean."""
+        """Predicts ratings.
+
+        If the user or the item had no training rows, the prediction is the mean of all
+        training ratings.
+        """
         user, item = jnp.asarray(x).astype(int).T
         users, items, is_rated = (jnp.asarray(params[k]) for k in (*SIDES, "is_rated"))
         is_known = (x >= 0).all(1) & (is_rated[0, user] * is_rated[1, item] > 0)

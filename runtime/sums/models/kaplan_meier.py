@@ -1,11 +1,14 @@
 """`kaplan_meier`: survival curves from counts in fixed bins, and the log-rank test.
 
 A site, which is one holder of data, sends no exact times. It counts its events and
-censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`.
-Each time of the grid is a bin, and so is each gap between two times, and all that
-follows the last. The numbers at risk at the times of the grid are thus exact, unless a
-site's policy makes it pool small counts (`training/evaluation/bins.py`). Within a gap
-the order is unknown, so a censored row counts as half at risk, as in a life table.
+censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`,
+where `every` and `until` are settings of the model. There is a bin for each exact time
+of the grid, one for the gap between each two neighbouring times, and one for all times
+after the last. The numbers at risk at the times of the grid are thus exact, unless a
+site's policy forbids small counts. The site then *pools* them, by moving rows to nearby
+bins until each count is 0 or large enough (`training/evaluation/bins.py`). Within a
+gap, the order of events and censoring is unknown, so a censored row counts as half at
+risk, as in a life table.
 
 The log-rank test is stratified by site, so each site can use its exact times. For the
 test, a site sends the observed minus the expected events of each group, and their
@@ -41,8 +44,9 @@ def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:
     return Sums(
         model.init,
         model.statistics,
-        # The sites' sums are combined as a scaled mean, whose rounding errors may leave
-        # a count slightly off a whole number.
+        # The all-reduce adds the sites' sums by scaling them up and taking their mean.
+        # Its rounding errors may leave a count slightly off a whole number, so the
+        # counts are rounded.
         lambda params, totals: totals | {"counts": totals["counts"].round()},
         lambda before, after: True,
         max_passes=1,
@@ -60,16 +64,19 @@ class _Curves:
     def init(self, seed: int) -> Arrays:
         size = len(self.groups.names)
         return {
-            "counts": np.zeros((size, 2, 2 * len(self.times))),  # censored, and events
-            "slack": np.zeros(()),  # how far pooling may have moved a running total
+            # For each group and bin, this counts the censored rows and the events.
+            "counts": np.zeros((size, 2, 2 * len(self.times))),
+            # Pooling may have moved at most this many rows past any time.
+            "slack": np.zeros(()),
             "excess": np.zeros(size),
             "covariance": np.zeros((size, size)),
         }
 
     def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
         members, counts = self.groups.mark(rows), np.zeros_like(params["counts"])
-        # Even bins are the times of the grid, and odd bins are the gaps. The tolerance
-        # puts 0.3 on a grid of 0.1, even if it was stored in single precision.
+        # Even bins are the times of the grid, and odd bins are the gaps. The margin of
+        # 1e-7 lets a time such as 0.3 count as exactly on a grid of 0.1, even if
+        # rounding to single precision has moved it slightly.
         places = np.minimum(rows.y / self.times[1], len(self.times) - 0.5)
         bins = np.floor(places * (1 + 1e-7)) + np.ceil(places * (1 - 1e-7))
         for group, event in np.ndindex(counts.shape[:2]):
@@ -133,12 +140,13 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
     `counts` holds one group's censored rows and events in each bin. `slack` bounds how
     many rows the pooling of small counts may have moved past any time.
     """
-    from scipy import special  # Only a table needs it.
+    # SciPy is slow to import, so it is loaded only when results are tabulated.
+    from scipy import special
 
     censored, events = counts
     at_risk = (censored + events)[::-1].cumsum()[::-1]
     # Pooling may move the last rows to an earlier bin, which would drop the curve to 0.
-    # So the curve ends while more than `slack` rows are left.
+    # So the curve is cut off at the last bin after which more than `slack` rows remain.
     end = max(np.sum(at_risk - events > slack), 1) if slack else len(events)
     is_gap = np.arange(len(events)) % 2
     exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
@@ -165,8 +173,8 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
 def _find_median(curve: Records, key: str) -> float | None:
     """Returns the first time at which a curve is at most 0.5, or None if it never is.
 
-    If the curve stays at exactly 0.5 and then falls, the middle of that stay is
-    returned.
+    If the curve is exactly 0.5 for a while and then falls, the result is halfway
+    between the time at which it reaches 0.5 and the time at which it falls.
     """
     points = [(row["time"], row[key]) for row in curve if row[key] is not None]
     reached = [time for time, value in points if value < 0.5 + 1e-9]
@@ -179,9 +187,12 @@ def _sum_log_rank(rows: StudyRows, members: Array) -> Arrays:
     order, starts, ends = sort_by_time(rows)
     shares = np.array([each[order].cumsum()[ends - 1] / ends for each in members])
     ties = ends - starts
-    variances = ties * (ends - ties) / np.maximum(ends - 1, 1)  # hypergeometric
+    # Given the number of events at a time, their split among the groups is
+    # hypergeometric. This is the factor of its covariance that all groups share.
+    variances = ties * (ends - ties) / np.maximum(ends - 1, 1)
     products = (shares * variances) @ shares.T
-    # The diagonal would cancel below, so leave it out and avoid its rounding errors.
+    # The covariance below adds the diagonal of `products` and subtracts it again.
+    # Setting it to zero gives the same result without the rounding errors.
     np.fill_diagonal(products, 0)
     return {
         "excess": members @ rows.roles[EVENT] - shares @ ties,

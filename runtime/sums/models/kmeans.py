@@ -61,7 +61,9 @@ def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
         sizes = totals["sizes"]
-        if not params["has_started"]:  # All rows are in the first cluster.
+        # Until the centers are placed they all equal the mean, so every row falls in
+        # the first cluster, whose sums thus cover all rows.
+        if not params["has_started"]:
             mean, spread, is_accurate = moments.find_moments(
                 params["mean"], sizes[0], totals["offsets"][0], totals["squares"]
             )

@@ -5,10 +5,14 @@ Robust and clustered errors come from the sandwich estimator:
 
     covariance = factor * H^-1 (sum_g s_g s_g^T) H^-1
 
-H is the Hessian, and s_g the gradient of cluster g. For robust errors each row is a
-cluster. With G clusters the factor is G / (G - 1), and for least squares with n rows
-and k coefficients (n - 1) / (n - k) times that: the defaults of R's `sandwich::vcovCL`.
-Like `coxph`, a Cox model has no factor.
+H is the Hessian, and s_g the gradient of the loss of cluster g. A *cluster* is a set of
+rows that may be correlated, such as one patient's visits. With `errors = clustered`,
+rows that share a value in the table's `group` column form a cluster. With
+`errors = robust`, each row is a cluster of its own.
+
+With G clusters, the factor is G / (G - 1). For least squares with n rows and k
+coefficients, it is also multiplied by (n - 1) / (n - k). These are the defaults of R's
+`sandwich::vcovCL`. For a Cox model the factor is 1, as in R's `coxph`.
 """
 
 import numpy as np
@@ -41,7 +45,8 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
     if not (is_robust or has_auroc):
         return sums
     state: Arrays = {k: np.zeros(()) for k in ("is_closed", "clusters", "log_odds")}
-    # The two values are the AUROC and the bound on its error.
+    # The AUROC is computed from histograms of the scores, so it is not exact. The two
+    # values are the AUROC and a bound on its error.
     state["auroc"] = np.zeros(2)
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
@@ -65,8 +70,9 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
         return after
 
     def needs_whole_site(params: Arrays) -> bool:
-        # A cluster's gradient is summed before it is squared, and small bins are pooled
-        # over the whole site, so neither can be computed chunk by chunk.
+        # A cluster's gradient must be summed over all its rows before it is squared.
+        # The AUROC's histograms must cover the whole site before bins with too few rows
+        # for its policy are merged. So neither can be computed chunk by chunk.
         is_whole = model.term.errors == "clustered" or has_auroc
         return bool(is_whole and params["is_done"]) or sums.needs_whole_site(params)
 
@@ -98,7 +104,7 @@ def _find_cluster_gradients(
 
 
 def _find_sandwich(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays:
-    """Returns the parameters that hold the sandwich covariance and its errors."""
+    """Returns the sandwich covariance and its standard errors, as parameters."""
     weights, count = params["weights"], totals["clusters"].round()
     if count < 2:
         raise FitError(

@@ -2,11 +2,11 @@
 
     hazard of a row = baseline of its site (time) * exp(offset + x W)
 
-A site is one holder of data, and each site is a stratum. Risk sets thus hold the rows
-of a single site, so no time of an event leaves it. A site sends the gradient of its
-partial likelihood (`risk_sets.py`) and the lower triangle of the Hessian. The model has
-no intercept, but its arrays keep the intercept's place, so that `newton.py` can treat
-it like any other regression.
+A site is one holder of data, and each site is a stratum. The rows at risk at an event
+thus all belong to one site, so a site never has to send the times of its events. A site
+sends the gradient of its partial likelihood (`risk_sets.py`) and the lower triangle of
+the Hessian. The model has no intercept, but its arrays keep an unused entry for one, so
+that `newton.py` can treat it like any other regression.
 """
 
 from collections.abc import Iterator
@@ -41,8 +41,10 @@ _COUNTS = ("num_rows", "num_events", "sites_without_events", "weighted_sites")
 def cox(term: Cox, columns: Columns, tolerance: float) -> Sums:
     """Builds the Cox model, whose update also guards against diverging coefficients.
 
-    A step after which the risks overflow is shortened. If that happens too often, or if
-    the likelihood has become flat along a coefficient, the fit raises `FitError`.
+    If `exp(offset + x W)` overflows for some row after a Newton step, that step is
+    shortened. The fit raises `FitError` if this happens more than `MAX_OVERFLOWS`
+    times, or if the likelihood has become flat along a coefficient. Both are signs that
+    a coefficient has no finite estimate.
     """
     model = _Hazards(term, columns)
     solver = newton.Newton(model, tolerance)
@@ -86,9 +88,10 @@ class _Hazards(LinearModel):
         hessian = np.pad(site.hessian, (1, 0)) + np.diag(
             floor * (params["num_steps"] > 0)
         )
-        # In other regressions, the Hessian's first row holds weighted sums of the
-        # columns, from which the solver takes their means. Here the events are the
-        # weights.
+        # `newton.py` takes the columns' means from the intercept's row of the Hessian,
+        # which in other regressions holds weighted sums of the columns. A Cox model has
+        # no such row, so it is filled here with the columns' sums over the rows that
+        # had the event.
         sums = np.r_[total, events @ x - total * params["center"]]
         hessian[:, 0] = self.get_basis(params) @ sums
         counts = np.count_nonzero(weights), np.count_nonzero(events)
@@ -147,7 +150,8 @@ class _Hazards(LinearModel):
         )
 
     def measure_fit(self, params: Arrays) -> dict[str, Any]:
-        from scipy.special import chdtrc  # Only a table needs it.
+        # SciPy is slow to import, so it is loaded only when results are tabulated.
+        from scipy.special import chdtrc
 
         ratio = np.maximum(params["null_deviance"] - params["deviance"], 0)
         freedom = count_coefficients(params) or np.nan

@@ -5,7 +5,9 @@ predict the class of some rows perfectly, makes them grow without bound.
 
 The test for separation follows Albert and Anderson, "On the existence of maximum
 likelihood estimates in logistic regression models" (1984): there is no finite solution
-if some direction moves rows towards their class, and none away from it.
+if some change of the coefficients raises the predicted probability of the true class
+for some rows, and lowers it for none. This module says that such a change, or
+*direction*, moves those rows *towards* their class.
 """
 
 import numpy as np
@@ -16,19 +18,22 @@ from diamond.runtime.training.engine import FitError
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
 COLLINEAR = 1e-11
-# A direction separates the classes if it moves rows away from their own class by less
-# than this fraction of what it moves rows towards it.
+# A direction separates the classes if its total movement of rows away from their own
+# class is less than this fraction of its total movement of rows towards it.
 SEPARATING = 1e-8
-# A curvature under this fraction of the others is lost in rounding.
+# If the loss curves less in some direction than this fraction of its curvature along
+# single coefficients, that curvature cannot be told from rounding error.
 FLAT = 1e-13
 
 
 def list_references(columns: Columns, mean: Array) -> list[int]:
     """Returns the index of the reference level of each categorical column.
 
-    The reference is the first level that has rows, going by the features' `mean`. A
-    column with missing values has none, since its one-hot features do not add up to 1
-    and so are not collinear with the intercept.
+    A column's one-hot features add up to 1, which makes them collinear with the
+    intercept. So one level, the *reference*, is left out of the fit. It is the first of
+    the column's levels that has any rows, which means that the `mean` of its feature is
+    positive. A column with missing values needs no reference, since its features do not
+    add up to 1 in every row.
     """
     return [
         group[mean[group] > 0][0]
@@ -38,7 +43,10 @@ def list_references(columns: Columns, mean: Array) -> list[int]:
 
 
 def _list_categories(columns: Columns) -> list[Array]:
-    """Returns the indices of each category's features, which come last."""
+    """Returns the indices of the one-hot features of each categorical column.
+
+    These features come after all numeric ones.
+    """
     ends = np.cumsum([0, *map(len, columns.categories.values())])
     return np.split(np.arange(-ends[-1], 0) + len(columns.features), ends[1:-1])
 
@@ -73,8 +81,9 @@ def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
     """Returns a direction in which the loss has no curvature beyond rounding, if any.
 
     Such a direction moves only rows whose class is already predicted with certainty,
-    which is a sign of separation. One long Newton step can reach that state, and the
-    later steps are then noise, so separation cannot be read from them.
+    which is a sign of separation. The usual test for separation examines the direction
+    of the last Newton step. But one long step can reach this flat region, where later
+    steps are only rounding noise, so that test would miss it.
     """
     inflation = np.abs(np.diag(inverse) * np.diag(hessian))
     return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
@@ -83,7 +92,10 @@ def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
 def name_separating(
     columns: Columns, direction: Array, spread: Array, curvatures: Array, total: Array
 ) -> str:
-    """Names the columns that matter in a direction along which the loss falls forever.
+    """Names the columns whose coefficients diverge most along `direction`.
+
+    `direction` is one along which the loss falls without end. A model has one *output*,
+    or linear predictor, except that K classes have K - 1.
 
     Args:
         columns: The description of the features, which has their names.

@@ -1,9 +1,9 @@
-"""Derives a regression's features from the table's, by its `terms`.
+"""Computes a regression's features from a table's columns, as its `terms` say.
 
 The `terms` are the transforms that the user lists: logarithms, powers, bands, splines
-and interactions. The model gets the derived `Columns` and rows, and knows nothing of
-the terms. The same functions compute on NumPy's arrays in a pass, and on JAX's for
-predictions.
+and interactions. The regression itself sees only the derived features, so it needs no
+code for the transforms. Each transform works on NumPy arrays, which fitting uses, and
+on JAX arrays, which prediction uses.
 
 Splines are restricted cubic splines, in the basis of Harrell, "Regression Modeling
 Strategies" (2015), 2.4.
@@ -33,9 +33,13 @@ class Variable(NamedTuple):
 
     features: Sequence[str]
     compute: Callable[[Any], list[Any]]  # from `Rows.x` to a vector for each feature
-    levels: tuple[str, ...] = ()  # of a category, with the reference first
-    # For a spline, these are the ranges of the column on which its B-splines are not
-    # zero. A combination of the features thus depends on the rows of one range alone.
+    # These are the levels of a categorical column. The first is the reference, with
+    # which the others are compared.
+    levels: tuple[str, ...] = ()
+    # A spline's features can be recombined into B-splines, each of which is zero
+    # outside one range of the column's values. These are those ranges. A site's policy
+    # checks that each holds enough rows, since a B-spline's sum depends on the rows in
+    # its range alone.
     supports: Sequence[tuple[float, float]] = ()
 
     def drop_reference(self) -> "Variable":
@@ -45,11 +49,11 @@ class Variable(NamedTuple):
 
 
 class Design:
-    """The features of a regression, and how to compute them from a table's.
+    """The features of a regression, and how to compute them from a table's rows.
 
     Attributes:
-        columns: The description of the derived features. Numbers come first, then
-            interactions, then one-hot categories.
+        columns: The description of the derived features. Numeric features come first,
+            then interactions, then the one-hot features of categorical columns.
         variables: The features that stand for each column of the table, by its name.
         interactions: The variables that each interaction multiplies.
 
@@ -186,7 +190,9 @@ def _make_spline(term: Spline, name: str, index: int) -> Variable:
     *knots, penultimate, last = term.knots
 
     def compute(x: Any) -> list[Any]:
-        def cube(knot: float) -> Any:  # The divisor gives it the column's unit.
+        # Dividing by the squared range of the knots gives the cube the same unit as the
+        # column.
+        def cube(knot: float) -> Any:
             return (x[:, index] - knot).clip(0) ** 3 / (last - knots[0]) ** 2
 
         # These two terms cancel the cubic and quadratic parts beyond the last knot, so

@@ -31,10 +31,14 @@ from diamond.runtime.tables.values import Value, select_names
 from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows
 from diamond.runtime.training.engine import FitError
 
-# An offset is the logarithm of a rate or of odds, so a larger one must be a mistake.
+# An offset is a known term that is added to a row's score. It is the logarithm of a
+# rate or of odds, so one beyond this limit must be a mistake, such as a value whose
+# logarithm was not taken.
 MAX_OFFSET = 50.0
-# The test for separation starts after this many Newton steps. Most fits that have a
-# finite solution have ended by then, and never pay for the test.
+# *Separation* means that some columns predict the target of some rows perfectly, so
+# that coefficients grow without bound. The test for it starts after this many Newton
+# steps. Most fits that have a finite solution have ended by then, and never pay for the
+# test.
 STEPS_BEFORE_SEPARATION_TEST = 5
 
 
@@ -75,7 +79,7 @@ class Family(LinearModel):
         return metrics | moments.weigh_loss(metrics[LOSS], batch)
 
     def measure_fit(self, params: Arrays) -> dict[str, Any]:
-        """Compares the deviance with that of the null model."""
+        """Returns the deviance, and compares it with that of a fit without features."""
         deviance = np.maximum(params["deviance"], 0)
         null = params["null_deviance"] or np.nan
         return {
@@ -90,10 +94,13 @@ class Family(LinearModel):
     ) -> Array:
         """Sums the evidence for separation along two directions of the coefficients.
 
+        The directions are the current coefficients themselves, and their last step.
+
         `gain` maps a change of the scores to how far it moves each row towards its
         observed target, which is negative for a move away. For each direction, the
         result holds the total of the moves away and the total of the moves towards. If
-        no row moves away, the loss falls forever along that direction.
+        no row moves away, the loss falls forever along that direction, and the fit has
+        no finite solution.
         """
         moves = np.zeros((2, 2))
         if params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST and not self.l2:
@@ -112,9 +119,10 @@ class _Gaussian(Family):
     differentiate = staticmethod(likelihoods.squared_error)
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        # One sum serves two purposes, since stored runs fix the number of sums. The
-        # first pass uses it for the constant of the log-likelihood, and later passes
-        # use it to count the rows.
+        # One sum serves two purposes, because a stored run can be resumed only if the
+        # number of sums stays the same. The first pass uses it for the term of the
+        # log-likelihood that depends only on the rows' weights. Later passes use it to
+        # count the rows.
         weights = rows.weights[rows.weights > 0]
         if params["num_steps"]:
             return {"rows_or_log_weights": np.array(len(weights), float)}
@@ -140,7 +148,8 @@ class _Gaussian(Family):
         rows = params["num_rows"]
         freedom = rows - count_coefficients(params)
         inflation = (rows - self.has_intercept) / freedom
-        # A run that began in format 2 lacks the constant.
+        # A run that began in format 2 of the run directory did not store the
+        # log-likelihood's constant term, so its log-likelihood is reported as unknown.
         constant = params["saturated"] if params["saturated"] and freedom else np.nan
         return {
             "deviance": loss,
@@ -189,7 +198,7 @@ class _Categorical(Family):
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
         def gain(change: Array) -> Any:
-            """Returns how much each row's own logit grows beside each class's logit."""
+            """Returns how far a row's true class gains on each class, in logits."""
             logits = self.contrasts @ change
             return logits[rows.y, np.arange(len(rows.y))] - logits
 
@@ -221,7 +230,8 @@ class _Categorical(Family):
 
     def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
         fit, sizes = super().assess(params, totals, loss), totals["classes"]
-        # With offsets, the null model has no closed form and would need its own fit.
+        # The null model, which has no features, has no closed form if there are
+        # offsets. It would need a fit of its own, so its deviance is then left unknown.
         if self.has_intercept and "offsets" not in totals:
             fit["null_deviance"] = -2 * sizes @ np.log(sizes / sizes.sum())
         if self.term.auroc:
@@ -232,7 +242,9 @@ class _Categorical(Family):
         sizes, columns = totals["classes"], self.columns
         settings = "`firth = true` or `l2`" if len(sizes) == 2 else "`l2`"
         advice = f"set {settings}, or leave out a column that gives the class away"
-        # So few rows are easily separated, and are often a misspelled class.
+        # A class with no more rows than the model has features is easily separated by
+        # chance. It is often just a misspelling of another class, so the advice names
+        # it.
         if sizes.min() <= len(columns.features) * sizes.sum() / columns.num_rows:
             rarest = columns.classes[sizes.argmin()]
             advice = f"check the rare class `{rarest}`, {advice}"
@@ -264,10 +276,16 @@ class _Counts(Family):
     differentiate = staticmethod(likelihoods.poisson_deviance)
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        from scipy.special import gammaln  # Other models start without SciPy.
+        # SciPy is slow to import, and the other families do not need it to fit.
+        from scipy.special import gammaln
 
         def gain(change: Array) -> Array:
-            """Only a count of 0 gains from an endless change, which must be a fall."""
+            """Returns how far a change of the scores moves each row towards its count.
+
+            A row whose count is 0 fits ever better as its score falls. Any other row
+            fits worse once its score has gone far enough in either direction, so every
+            change counts as a move away.
+            """
             return np.where(y > 0, -np.abs(change), -change)
 
         _, y, weights = rows
@@ -294,13 +312,16 @@ class _Counts(Family):
         return {"saturated": totals["saturated"], "null_deviance": 2 * loss}
 
     def guess(self, totals: Arrays, products: Products) -> Guess:
-        # The guess is Newton's step from the null model. Its intercept is lowered so
-        # that the mean rate stays right if the columns are normally distributed.
+        # The guess is one Newton step from the model without features. Adding slopes
+        # raises the mean of `exp(score)`, so the intercept is lowered by half the
+        # scores' variance. That keeps the mean rate right if the columns are normally
+        # distributed.
         exposure, scatter, cross, ridge = products
         rate, loss = self._fit_null(totals)
         slopes = solve(rate * scatter + ridge, cross)
         variance = np.sum(slopes * (scatter @ slopes)) / exposure
-        # Far from the null model, the step says little more than a direction.
+        # A long step is reliable only in its direction, so it is shortened until the
+        # scores have a standard deviation of at most 1.
         slopes /= max(np.sqrt(variance), 1)
         return Guess(np.log(rate) - min(variance, 1) / 2, slopes, loss, np.log(rate))
 

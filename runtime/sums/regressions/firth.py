@@ -1,4 +1,7 @@
-"""Logistic regression with Firth's correction, which is finite for separated classes.
+"""Fits a logistic regression with Firth's correction of its bias.
+
+The coefficients then stay finite even if some columns predict the class perfectly. With
+w_i the weight of row i, the fit is:
 
     minimize  sum_i w_i * loss_i  -  log det(Hessian) / 2
 
@@ -27,7 +30,7 @@ MAX_PASSES = 300
 def correct_bias(sums: Sums, model: Family, tolerance: float) -> Sums:
     """Returns the regression `sums`, changed to minimize Firth's objective.
 
-    The ordinary regression still chooses the starting point.
+    The starting point is chosen in the same way as without the correction.
     """
     size = 1 + len(model.columns.features)
     state = {"has_leverages": np.zeros(()), "last_gradient": np.zeros(size)}
@@ -66,7 +69,7 @@ def _sum_enlarged_rows(
 def _check_step(model: Family, params: Arrays, totals: Arrays) -> Arrays:
     """Shortens the last step if the objective rose, or else prepares the leverages.
 
-    The next pass computes them from the inverse Hessian, which is stored here.
+    The next pass computes the leverages from the inverse Hessian, which is stored here.
     """
     hessian, used = moments.unpack_gram(totals["hessian"][0]), params["spread"] > 0
     objective = totals[LOSS] - np.linalg.slogdet(hessian[np.ix_(used, used)])[1] / 2
@@ -85,7 +88,9 @@ def _take_step(params: Arrays, totals: Arrays, tolerance: float) -> Arrays:
     scales = newton.get_scales(params)
     gradient, last = totals["gradient"][:, 0], params["step"][:, 0]
     seen, expected = gradient - params["last_gradient"], hessian @ last
-    if seen @ last > 0:  # The objective is not convex everywhere.
+    # The BFGS correction is valid only if the objective curved upwards along the last
+    # step. Firth's objective is not convex everywhere, so that must be checked.
+    if seen @ last > 0:
         hessian += np.outer(seen, seen) / (seen @ last)
         hessian -= np.outer(expected, expected) / (expected @ last)
     step = -moments.invert(hessian, params["spread"] > 0) @ totals["gradient"]

@@ -28,8 +28,8 @@ def tabulate_coefficients(
     Args:
         names: The name of each column.
         coefficients: The estimate for each column.
-        errors: The standard errors, with 0 for a column that was left out. None for a
-            fit without inference, such as a penalized one.
+        errors: The standard errors, with 0 for a column that was left out. None if the
+            fit has no valid standard errors, as with a ridge penalty.
         ratio: The name under which to report the exponential of each coefficient, such
             as `odds_ratio`, or None to leave it out.
         freedom: The degrees of freedom of Student's t. The default gives the normal
@@ -40,7 +40,8 @@ def tabulate_coefficients(
         >>> round(row["p_value"], 3), round(row["upper"], 2)
         (0.05, 3.92)
     """
-    from scipy import special  # Only a table needs it.
+    # SciPy is slow to import, so it is loaded only when results are tabulated.
+    from scipy import special
 
     values = {"coefficient": coefficients}
     logarithms = {ratio or "": coefficients}

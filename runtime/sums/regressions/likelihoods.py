@@ -1,8 +1,9 @@
 """Computes each row's loss in a regression, with its first two derivatives.
 
 The derivatives are taken by the scores, which are the linear predictors and have the
-shape `[outputs, rows]`. K classes have K - 1 outputs, which `contrasts` expands to K
-logits. That removes the direction in which all logits grow alike and nothing changes.
+shape `[outputs, rows]`. K classes have K - 1 outputs, which the matrix `contrasts`
+expands to K logits. K free logits would have no unique solution, since adding the same
+number to all of them changes no probability.
 """
 
 from collections.abc import Iterable
@@ -29,8 +30,8 @@ def make_contrasts(num_classes: int) -> Array:
     """Returns the orthonormal matrix `[classes, outputs]` that maps scores to logits.
 
     With two classes, the first has the logit 0. With more, the logits add up to 0
-    (Helmert's contrasts). Both are scikit-learn's conventions, so a penalty means the
-    same.
+    (Helmert's contrasts). Both are scikit-learn's conventions, so a ridge penalty gives
+    the same fit here as it does there.
     """
     if num_classes == 2:
         return np.array([[0.0], [1.0]])
@@ -43,7 +44,9 @@ def make_contrasts(num_classes: int) -> Array:
 def squared_error(scores: Array, y: Array) -> Derivatives:
     """Returns the squared residuals, with the derivatives of half of them.
 
-    The ridge penalty `l2 / 2 * |W|^2` is halved in the same way.
+    The solver thus minimizes half the squared error plus `l2 / 2 * |W|^2`, where W is
+    the coefficients. Both terms are halved, so the solution is that of ordinary ridge
+    regression with the penalty `l2`.
     """
     residuals = scores - y
     return Derivatives(residuals[0] ** 2, residuals, [np.ones(len(y))])
@@ -67,7 +70,8 @@ def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:
         odds = np.exp(-np.abs(errors))
         larger = 1 / (1 + odds)
         smaller = odds * larger
-        # Unlike `where`, the maximum has no branch to mispredict.
+        # The maximum is 1 where `errors` is positive, and `odds` elsewhere. `np.where`
+        # would give the same, but more slowly, since the CPU mispredicts its branches.
         slopes = signs * larger * np.maximum(odds, errors > 0)
         losses = np.maximum(errors, 0) + np.log1p(odds)
         return Derivatives(losses, slopes[None], [smaller * larger])

@@ -6,14 +6,17 @@ products accurate:
     design = basis @ [1, x - center]
     scores = weights^T design + offset
 
-`center` is near the columns' means. `basis` is the identity unless columns are nearly
-collinear, and then it decorrelates, or *whitens*, them (`whitening.py`). The parameter
-`weights` holds the coefficients in these coordinates, and is not to be confused with
-the weights of the rows. `map_to_units` converts back to the table's own units.
+`offset` is a known term that the data may give for each row. `center` is near the
+columns' means. `basis` is the identity unless columns are nearly collinear, and then it
+decorrelates, or *whitens*, them (`whitening.py`). The parameter `weights` holds the
+coefficients in these coordinates, and is not to be confused with the weights of the
+rows. `map_to_units` converts back to the table's own units.
 
 A model has one *output*, or score for each row, except that K classes have K - 1. The
-coefficients are reported in *sets*: one for each class if there are more than two or a
-`baseline` is named, and otherwise a single one.
+coefficients are reported in *sets*, each with one coefficient for each feature. Most
+models have a single set. A logistic regression has one for each class if there are more
+than two classes, or if its setting `baseline` names a class with which to compare the
+others.
 """
 
 from abc import ABC, abstractmethod
@@ -34,7 +37,7 @@ NO_OBJECTIVE = 1e300
 
 
 class Products(NamedTuple):
-    """The centered sums of products from the first pass, for the columns in use."""
+    """The centered sums of products from the first pass, for the fitted columns."""
 
     weight: float
     scatter: Array  # [columns, columns]
@@ -61,9 +64,11 @@ class LinearModel(ABC):
 
     # Least squares estimates the variance of the target from the residuals.
     is_least_squares = False
-    # A baseline hazard, as in a Cox model, absorbs any shift of all scores.
+    # A baseline hazard, as in a Cox model, absorbs any shift of all scores, so such a
+    # model has no intercept.
     has_baseline = False
     # This is the second derivative of every row's loss when all scores are zero.
+    # Dividing the first pass's Hessian by it gives the columns' sums of products.
     curvature = 1.0
     # This matrix, `[sets, outputs]`, maps the outputs to the reported coefficients.
     reported: Array = np.ones((1, 1))
@@ -101,7 +106,7 @@ class LinearModel(ABC):
 
     @abstractmethod
     def measure_fit(self, params: Arrays) -> dict[str, Any]:
-        """Returns the statistics of a finished fit without `l2`."""
+        """Returns the goodness-of-fit statistics of a finished, unpenalized fit."""
 
     def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
         """Returns the parameters that `measure_fit` reads, given the latest `loss`."""
@@ -109,10 +114,12 @@ class LinearModel(ABC):
 
     def explain_separation(self, names: str, totals: Arrays) -> str:
         """Returns the message if the coefficients of columns grow without bound."""
-        raise NotImplementedError  # Least squares has no such case, and is never asked.
+        # The coefficients of least squares are always finite, so it needs no message.
+        # All other models override this method.
+        raise NotImplementedError
 
     def iter_notes(self, params: Arrays) -> Iterator[str]:
-        """Yields what a reader of the result must know."""
+        """Yields the model's caveats, which are printed below its results."""
         yield from ()
 
     def convert_scores(self, scores: Any) -> Any:
@@ -133,22 +140,30 @@ class LinearModel(ABC):
             "errors": (size, num_sets),
             # The objective is the value from before the last step.
             "objective": (),
-            # The descent is the fall of the objective that its gradient predicted.
+            # The descent is how much the gradient predicted that the last step would
+            # lower the objective.
             "descent": (),
             "num_steps": (),
             "is_done": (),
-            # A run that was stored in format 2 of the run directory lacks the remaining
-            # parameters, which are then zero.
-            "basis": moments.count_pairs(size),  # a triangle, if columns are whitened
-            "covariance": moments.count_pairs(size * outputs),  # that of the weights
-            "off_center": size - 1,  # the means less the center, without an intercept
+            # A run that was stored in format 2 of the run directory lacks all
+            # parameters from here on, which are then zero. The basis is stored as a
+            # lower triangle, and is all zeros unless the columns are whitened.
+            "basis": moments.count_pairs(size),
+            # This is the lower triangle of the covariance of `weights`.
+            "covariance": moments.count_pairs(size * outputs),
+            # A model without an intercept cannot move `center` to the columns' means,
+            # so it stores their difference here.
+            "off_center": size - 1,
             "num_rows": (),
             "deviance": (),
             "null_deviance": (),  # 0 if unknown
             "saturated": (),  # the part of the log-likelihood that no fit changes
         }
         params = {name: np.zeros(shape) for name, shape in shapes.items()}
-        if not self.has_intercept:  # The origin is that of the unscaled columns.
+        # Without an intercept, the score must be zero where the columns are zero in
+        # their original units. If they were standardized, `center` is set to that
+        # point.
+        if not self.has_intercept:
             params["center"] -= np.divide(*moments.get_units(self.columns))
         return params
 
@@ -179,7 +194,7 @@ class LinearModel(ABC):
         return np.asarray(weights @ self.reported.T)
 
     def store_covariance(self, params: Arrays, covariance: Array) -> Arrays:
-        """Returns the parameters that follow from the weights' covariance."""
+        """Returns the parameters that store this covariance and its standard errors."""
         reported, to_units = self.reported, self.map_to_units(params)
         blocks = covariance.reshape(2 * params["weights"].shape)
         by_class = np.einsum("iajb,ka,kb->kij", blocks, reported, reported)

@@ -2,16 +2,19 @@
 
     minimize  sum_i w_i * loss_i(offset_i + b + x_i W)  +  l2 / 2 * |W|^2
 
-Here w_i is the weight of row i, b the intercept and W the coefficients, which the code
-calls `weights` (`linear_model.py`). The first pass over the rows sums the moments of
-the columns. They give a start: the least-squares solution, or for `logistic` that of
-linear discriminant analysis. That pass is repeated if the columns must first be
-centered or decorrelated. Each further pass yields a Newton step. For `linear` that is
-iterative refinement, which restores the digits that the normal equations lose. A step
-that raises the objective is shortened, at the cost of a pass.
+Here w_i is the weight of row i, offset_i a known term of its prediction, `l2` the ridge
+penalty, b the intercept and W the coefficients, which the code calls `weights`
+(`linear_model.py`). The first pass over the rows sums the moments of the columns. The
+moments give the starting point, such as the least-squares solution for `linear`, or for
+`logistic` the solution of linear discriminant analysis. That pass is repeated if the
+columns must first be centered or decorrelated. Each further pass yields a Newton step.
+For `linear`, the start is already the solution up to rounding, and these steps only
+restore the precision that solving the normal equations has lost. A step that raises the
+objective is shortened, at the cost of a pass.
 
 Each site, or holder of data, sends the gradient and the lower triangles of the
-Hessian's blocks: about `features^2 / 2` numbers a pass for each pair of outputs.
+Hessian's blocks: about `features^2 / 2` numbers a pass for each pair of outputs. A
+model has one *output*, or linear predictor, except that K classes have K - 1.
 """
 
 from dataclasses import dataclass
@@ -41,7 +44,8 @@ class Newton:
 
     model: LinearModel
     tolerance: float
-    # The covariance is that before the last step, so it converges a pass later.
+    # The covariance comes from the Hessian before the last step, so it converges one
+    # pass later than the coefficients do.
     refines_errors: bool = True
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
@@ -62,7 +66,11 @@ class Newton:
         return self._take_step(params, totals, objective)
 
     def _start(self, params: Arrays, totals: Arrays) -> Arrays:
-        """Takes the first step from the sums at zero, or has the pass repeated."""
+        """Takes the first step, given the sums at coefficients of zero.
+
+        If the columns must first be centered or decorrelated, it takes no step. It
+        returns the new center or basis, with which the next pass sums again.
+        """
         model, center = self.model, params["center"]
         gram = moments.unpack_gram(totals["hessian"][0]) / model.curvature
         total, gradient = gram[0, 0], totals["gradient"]
@@ -89,8 +97,10 @@ class Newton:
     def _choose_columns(self, center: Array, gram: Array) -> Arrays:
         """Returns the columns' center and spread, with spread 0 for those left out.
 
-        Constant columns and reference levels are left out. If the sums were taken too
-        far from the mean to be accurate, only a better center is returned.
+        The spread is the standard deviation. Constant columns are left out, and so is
+        the reference level of each categorical column. If the old center was too far
+        from the columns' means for the sums to be accurate, only a better center is
+        returned.
         """
         model = self.model
         (mean, spread, is_accurate), _ = moments.split_gram(center, gram)
@@ -124,7 +134,9 @@ class Newton:
                 l2 = getattr(model.term, "l2", None)
                 raise degeneracy.make_collinearity_error(names, l2)
 
-        # The penalty applies to the original columns, so their basis must not change.
+        # The ridge penalty is defined on the coefficients of the original columns, and
+        # would mean something else in another basis. So a penalized fit is never
+        # decorrelated.
         if model.l2:
             refuse(degeneracy.mark_collinear(scatter + model.l2 * np.eye(len(used))))
             return None
@@ -154,7 +166,9 @@ class Newton:
         descent = -gradient @ step.ravel()
 
         length, before = (np.linalg.norm(spread * x) for x in (step, params["step"]))
-        # Near the solution, steps shrink fast unless rounding errors dominate them.
+        # Near the solution, each step is far shorter than the one before. If it is at
+        # least half as long, rounding errors may have taken over, and further steps
+        # would not help.
         has_stalled = 2 * length >= before
         bound = self.tolerance
         if model.is_least_squares:
@@ -170,16 +184,23 @@ class Newton:
                 flat = step
             if flat is not None and not model.l2 and descent < 1e-8 * magnitude:
                 raise self.explain_separation(params, totals, flat)
-            # Where probabilities saturate, a full step can be astronomically long.
+            # Where predicted probabilities are nearly 0 or 1, the loss has almost no
+            # curvature, and a full Newton step can be far too long. So its length is
+            # capped at `reach`.
             reach = 10 + np.linalg.norm(spread * weights)
             step, descent = (x * reach / max(length, reach) for x in (step, descent))
             loss = totals[LOSS] - descent / 2
-            # The covariance is that before the step, so it errs by the step's length.
+            # The covariance comes from the Hessian before the step, so its error is
+            # proportional to the step's length. Accurate standard errors therefore need
+            # a tighter bound.
             bound *= 1e-4 if self.refines_errors and not model.l2 else 1
-            # Convergence is quadratic, and the last two steps estimate its constant. So
-            # the next step would have about the length `length^3 / before^2`.
+            # Convergence is quadratic: each step's length is about a constant times the
+            # square of the one before. The last two steps estimate that constant, so
+            # the next would have about the length `length^3 / before^2`. The fit is
+            # done if that is within the bound.
             is_done |= length**2 <= bound and length**3 <= bound * before**2
-        # If steps keep shrinking by the last factor, the next is within the bound.
+        # The fit is also done if the next step would be within the bound, supposing
+        # that it shrinks by the same ratio as this one did.
         is_done |= length**2 <= bound * max(before, length)
         after = params | record_step(params, step, objective, descent)
         after |= model.assess(after, totals, loss)
@@ -216,7 +237,7 @@ def get_scales(params: Arrays) -> Array:
 def record_step(
     params: Arrays, step: Array, objective: Array, descent: Array
 ) -> Arrays:
-    """Moves the weights, and keeps what `shorten_step` needs."""
+    """Adds a step to the coefficients, and keeps what `shorten_step` needs."""
     return {
         "weights": params["weights"] + step,
         "step": step,
@@ -242,7 +263,9 @@ def shorten_step(params: Arrays, rise: Array) -> Arrays:
 def _find_magnitude(objective: Array, totals: Arrays) -> Any:
     """Returns the size to which the objective's rounding error is proportional.
 
-    A loss near 0 may be the difference of large terms, if the counts are large.
+    In a Poisson regression with large counts, a loss near 0 is the difference of large
+    terms, and has their rounding error. So the size also grows with the total count,
+    `events`.
     """
     return abs(objective) + 1e-3 * totals.get("events", 0.0)
 

@@ -2,8 +2,8 @@
 
 A family (`families.py`) supplies the sums over the rows, and Newton's method
 (`newton.py`) updates the coefficients from them. A logistic regression may add Firth's
-correction, or start from a sample of many rows. Robust errors and the AUROC add a
-closing pass over the rows (`closing.py`).
+correction, or, if the data has very many rows, find its starting point on a sample of
+them. Robust errors and the AUROC add a closing pass over the rows (`closing.py`).
 """
 
 from functools import partial
@@ -19,8 +19,8 @@ from diamond.runtime.sums.regressions.newton import Newton
 from diamond.runtime.tasks.sums_contract import Arrays, Columns, Sums
 from diamond.runtime.training.engine import FitError
 
-# The fit to a sample stops at this tolerance, since its sampling error is larger
-# anyway.
+# The fit to a sample stops at this tolerance, since it differs from the fit to all rows
+# by more than that anyway.
 ROUGH_TOLERANCE = 1e-3
 MAX_ROUGH_PASSES = 15
 _LEFT = "rough_passes_left"
@@ -34,8 +34,9 @@ def regression(
 ) -> Sums:
     """Builds `linear`, `logistic` or `poisson`.
 
-    A run that began in format 2 of the run directory turns `refines_errors` off, so
-    that it ends at the same pass as under the release that began it.
+    `refines_errors` allows one more pass, which makes the standard errors more
+    accurate. It is off for a run that began in format 1 or 2 of the run directory,
+    whose release had no such pass, so that resuming the run does not change its result.
     """
     model = families.FAMILIES[type(term)](term, columns)
     solver = Newton(model, tolerance, refines_errors=refines_errors)
@@ -69,22 +70,29 @@ def solve_model(solver: Newton) -> Sums:
 def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
     """Returns the model `sums`, preceded by passes of `rough` over a sample of rows.
 
-    Newton's method needs five to ten passes from afar, and two or three from close by.
-    A sample only supplies the start, so the result is still that of all rows. If the
-    sample misleads, the fit starts anew on all rows.
+    Newton's method needs five to ten passes from a poor start, and two or three from a
+    good one. `rough` is the same regression with a loose tolerance, and finds a good
+    start cheaply. The result is still the fit to all rows. If the fit to the sample
+    fails, does not converge or leaves out a column, it is discarded, and the fit starts
+    anew on all rows.
     """
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
         if not params[_LEFT]:
             return sums.update(params, totals) | {_LEFT: params[_LEFT]}
-        start = sums.init(0) | {_LEFT: np.zeros(())}  # The seed has no effect.
+        # A regression starts without randomness, so any seed will do.
+        start = sums.init(0) | {_LEFT: np.zeros(())}
         try:
             after = rough.update(params, totals) | {_LEFT: params[_LEFT] - 1}
-        except FitError:  # All rows may determine what the sample does not.
+        except FitError:
+            # Columns may be collinear or separate the classes in the sample alone, so
+            # the fit to all rows may still succeed.
             return start
         if not rough.done(params, after):
             return after if after[_LEFT] else start
-        if not after["spread"].all():  # Other rows may vary in a column left out.
+        # A column that is constant in the sample was left out, but it may vary in the
+        # other rows.
+        if not after["spread"].all():
             return start
         kept = {name: after[name] for name in ("center", "spread", "basis", "weights")}
         kept |= {"num_steps": np.ones(()), "objective": np.array(NO_OBJECTIVE)}

@@ -34,7 +34,9 @@ def tabulate(model: LinearModel, params: Arrays) -> Records:
         if model.term.errors == "clustered":
             freedom = float(params["clusters"]) - 1
     coefficients, table = model.find_coefficients(params), []
-    for k in np.flatnonzero(model.reported.any(1)):  # A baseline has only zeros.
+    # The class with which the others are compared, the `baseline`, has only
+    # coefficients of zero, and is left out.
+    for k in np.flatnonzero(model.reported.any(1)):
         records = inference.tabulate_coefficients(
             (INTERCEPT, *model.columns.features),
             coefficients[:, k],
@@ -121,8 +123,9 @@ def _iter_notes(model: LinearModel, params: Arrays) -> Iterator[str]:
         if 0 < params["clusters"] <= max(FEW_CLUSTERS, count_coefficients(params)):
             yield f"With {params['clusters']:.0f} clusters, the errors are unreliable."
     yield from model.iter_notes(params)
-    # A large gain means that decorrelating had to magnify a tiny difference between
-    # this column and a combination of the others.
+    # A column's *gain* is the largest factor by which decorrelating the columns
+    # (`whitening.py`) multiplies it, in units of its standard deviation. A large gain
+    # means that the column differs only slightly from a combination of the others.
     gains = np.abs(model.get_basis(params)).max(0) * params["spread"]
     if is_whitened(params) and gains.max() > 1000:
         names = moments.name_columns(np.array(model.columns.features)[gains[1:] > 1000])

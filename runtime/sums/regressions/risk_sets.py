@@ -2,9 +2,10 @@
 
 A site is one holder of data, and forms one stratum. When its rows are sorted with the
 latest time first, the rows at risk at any time are the first ones, so sums over them
-are running totals. For the k-th of d tied events, counted from 0, the tied rows are at
-risk by the share 1 - k / d. Each tied event gets the mean weight of the d events, as in
-R's `coxph`.
+are running totals. Events at the same time are *tied*, and their order is unknown.
+Efron's method takes d tied events one at a time. At the k-th of them, counted from 0,
+each of the d rows counts as 1 - k / d of a row at risk. If rows have weights, each tied
+event gets the mean weight of the d events, as in R's `coxph`.
 """
 
 import itertools
@@ -17,16 +18,24 @@ from diamond.runtime.data.dataset import EVENT, OFFSET
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.tasks.sums_contract import StudyRows
 
-BLOCK_ROWS = 4096  # The temporaries of a block stay in the cache.
-MAX_SCORE = 300.0  # The ratio of two risks is then still finite.
+# Rows are processed in blocks of about this many, so that the temporary arrays fit in
+# the CPU's cache.
+BLOCK_ROWS = 4096
+# A row's risk is the exponential of its score, or linear predictor. For scores within
+# this limit, the ratio of any two risks is finite in fp64.
+MAX_SCORE = 300.0
 
 
 class RiskSets(NamedTuple):
     """The rows that are at risk at some event."""
 
-    order: Array  # [rows]: the latest first, and at one time the events last
-    starts: Array  # [times]: where in `order` the events of a time begin
-    ends: Array  # [times]: where they end, and with them the rows at risk
+    # These are the indices of the rows, with the latest time first. Among rows with the
+    # same time, censored rows come before events.
+    order: Array
+    # For each time that has events, this is where they begin in `order`.
+    starts: Array
+    # This is where they end. All rows before that position are at risk at the time.
+    ends: Array
 
 
 def sort_by_time(rows: StudyRows) -> RiskSets:
@@ -57,8 +66,8 @@ class PartialLikelihood:
     """The negative log partial likelihood of a site's rows, with its derivatives.
 
     The coefficients apply to the features `basis @ x`. A row's score is its linear
-    predictor, and its risk is `exp(score)`. With `by_row`, enough is kept for
-    `find_row_gradients`.
+    predictor, and its risk is `exp(score)`. With `by_row`, the object also keeps the
+    intermediate arrays that `find_row_gradients` needs.
 
     Attributes:
         loss: The negative log partial likelihood.
@@ -75,17 +84,20 @@ class PartialLikelihood:
         self.gradient, self.hessian = np.zeros(size), np.zeros((size, size))
         self._shape, self._by_row = rows.x.shape, by_row
         self._blocks: list[tuple[Array, Array, Array, Array]] = []
-        # This sums the weighted risk times the outer product of `[1, features]` over
-        # the blocks so far, whose rows are at risk at all times of the next blocks.
+        # This is the sum of weight * risk * the outer product of `[1, features]`, over
+        # the rows of all blocks so far. Those rows have later times, so they are at
+        # risk at every event of the blocks that follow.
         self._at_risk = np.zeros((1 + size, 1 + size))
         if not len(sets.order):
             return
-        # Blocks pick scattered rows, so keep the values of a row together.
+        # Each block gathers rows from all over the data. That is fastest if the values
+        # of a row are adjacent in memory, so they are copied into one table.
         table = np.empty((len(rows.x), size + 2))
         table[:, 0], table[:, 1] = rows.weights, rows.roles.get(OFFSET, 0)
         table[:, 2:] = rows.x
-        # Shifting a column does not change the likelihood. Shifting by a median makes a
-        # constant column exactly 0.
+        # Shifting a column does not change the likelihood. Subtracting a median keeps
+        # the values small. Unlike a mean it has no rounding error, so a constant column
+        # becomes exactly 0.
         center = np.median(table[sets.order[:: 1 + len(sets.order) // 100], 1:], 0)
         for block in _iter_blocks(sets):
             values = table.take(block.order, 0).T.copy()
@@ -131,8 +143,10 @@ class PartialLikelihood:
 
         self.loss += counts @ np.log(totals[0]) - weights[events] @ scores[events]
         self.gradient += (means @ counts - observed @ weights[events])[1:]
-        # The second moments are summed over rows, weighted by each row's cumulative
-        # hazard. Summing over times would need a matrix for each time.
+        # The Hessian needs the features' second moments over the rows at risk at each
+        # event, which would take a matrix for each time. Swapping the two sums avoids
+        # that: each row's outer product is added once, weighted by the row's cumulative
+        # hazard.
         products = (weighted * cumulative) @ design.T + hazards.sum() * self._at_risk
         self.hessian += (products - (means * counts) @ means.T)[1:, 1:]
         self._at_risk += weighted @ design.T
@@ -148,8 +162,8 @@ class PartialLikelihood:
         """
         gradients, earlier = np.zeros(self._shape), np.zeros(len(self._at_risk))
         for order, slopes, risks, hazards in reversed(self._blocks):
-            # A block's rows were also at risk at the earlier times of the following
-            # blocks.
+            # The blocks after this one hold earlier times, at which this block's rows
+            # were at risk too. `earlier` has the hazards of those times.
             exposed = risks * earlier[0] - np.outer(earlier, risks[0])
             gradients[order] = (slopes + exposed)[1:].T
             earlier += hazards

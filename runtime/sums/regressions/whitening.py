@@ -13,13 +13,16 @@ import numpy as np
 from diamond.runtime.sums.moments import ROUNDING, Array
 from diamond.runtime.sums.regressions import degeneracy
 
-# Columns are whitened if their correlation matrix has an eigenvalue under this, which
-# would cost the Hessian's inverse four digits.
+# Columns are whitened if their correlation matrix has an eigenvalue under this, since
+# inverting the Hessian would then lose four or more digits of precision.
 ILL_CONDITIONED = 1e-4
 
 
 def is_white(covariance: Array) -> bool:
-    """Returns whether no combination of unit length has a variance of 0.01 or less."""
+    """Returns whether the columns are decorrelated enough for accurate sums.
+
+    That is so if their variance exceeds 0.01 in every direction.
+    """
     return bool((np.linalg.eigvalsh(covariance) > 0.01).all())
 
 
@@ -27,7 +30,8 @@ def whiten(basis: Array, covariance: Array) -> Array:
     """Returns a better lower triangular basis, given the covariance of `basis @ x`."""
     norms = np.sqrt(np.maximum(np.diag(covariance), 1e-300))[:, None]
     correlation = covariance / norms / norms.T
-    # Rounding may have made the matrix indefinite, and Cholesky's method would fail.
+    # Rounding may have made the matrix indefinite, and Cholesky's method would fail. So
+    # the diagonal is raised until all eigenvalues are positive.
     shift = degeneracy.COLLINEAR - 2 * min(np.linalg.eigvalsh(correlation)[0], 0)
     factor = np.linalg.cholesky(correlation + shift * np.eye(len(basis)))
     return np.asarray(np.tril(np.linalg.inv(factor)) @ (basis / norms))

@@ -3,7 +3,7 @@
 A *name* is a text that labels something, such as a category or a class. Numbers and
 times are parsed in one *form*, which is a way of writing them: with a decimal point or
 comma, and with the day or the month first. A value that does not fit the form becomes
-null. Callers find such values by comparing the result with the text.
+null. Callers can tell it from a missing value, since its original text is not missing.
 """
 
 import contextlib
@@ -43,10 +43,11 @@ class ColumnType(NamedTuple):
     """How the text of a column is read.
 
     Attributes:
-        kind: `numbers`, `times`, `names`, `text` for a tokenizer, or `values`. The last
-            is for names that another file of the table stores as numbers, booleans or
-            times. They are respelled as that file would print them, so `01` becomes
-            `1`.
+        kind: `numbers`, `times`, `names`, `text` or `values`. `text` is free text for a
+            tokenizer. `values` is for a column of names that another file of the table
+            stores as numbers, booleans or times. Its text is respelled as that file
+            would print it, so that `01` here and the number 1 there become the same
+            name, `1`.
         form: One of the kind's `FORMS`, or "" if the kind has none.
         missing_values: Further texts that stand for a missing value.
     """
@@ -75,7 +76,8 @@ class ColumnType(NamedTuple):
         if self.form == "point" and not self.missing_values:
             # Most columns hold plain numbers, which Arrow's own cast converts fastest.
             with contextlib.suppress(pa.ArrowException):
-                # A sample makes an unsuitable column fail early.
+                # A trial cast of 100 rows fails quickly if the column has anything but
+                # plain numbers, which saves trying the whole column.
                 column[:100].cast(pa.float64())
                 numbers = column.cast(pa.float64())
                 if not pc.any(pc.is_nan(numbers)).as_py():
@@ -208,7 +210,8 @@ def _parse_time(text: str, order: str) -> datetime.datetime | None:
         return None
     if re.match(r"\d\d?:", text) and (alone := _parse_clock(text)):
         return datetime.datetime.combine(datetime.date(1970, 1, 1), alone)
-    # No country writes the month first with dots.
+    # A date with dots, such as `03.04.2024`, has the day first by convention, so it
+    # does not fit the form with the month first.
     if order == "month_first" and re.fullmatch(r"\d\d?\.\d\d?\.\d+", match[1]):
         return None
     formats = ("%Y %m %d", "%Y %m", *NAMED_MONTHS, *DATE_FORMATS[order])

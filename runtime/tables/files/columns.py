@@ -74,8 +74,8 @@ def classify_type(dtype: pa.DataType) -> ColumnKind:
 def list_columns(blocks: Sequence[RowBlock]) -> dict[str, set[ColumnKind]]:
     """Maps the name of each column to the kinds that it has in the table's files.
 
-    A kind is that of the column after any conversion of its text. A column has several
-    kinds if the files disagree.
+    A column of text that will be parsed as numbers or times counts as that kind. A
+    column has several kinds if the files disagree.
     """
     kinds: dict[str, set[ColumnKind]] = {}
     for file in list_files(blocks):
@@ -116,7 +116,10 @@ def require_columns(blocks: Sequence[RowBlock], names: Collection[str]) -> None:
 
 
 def list_files(blocks: Sequence[RowBlock]) -> Collection[TableFile]:
-    """Returns the files or converted parts that the blocks come from."""
+    """Returns the files that the blocks come from.
+
+    A large text file is cached as several Arrow files, each of which counts as a file.
+    """
     # The files are told apart by identity, because a `TableFile` is not hashable.
     return {id(block.file): block.file for block in blocks}.values()
 
@@ -130,9 +133,10 @@ def choose_labels(
 ) -> list[RowBlock]:
     """Decides whether each labelled column gives its labels or its numbers.
 
-    Stata, SPSS and SAS store a value as a number with a label, such as 1 for "male". A
-    column keeps its labels if its entry in `uses` says that it holds names, text or
-    classes. Other columns give the numbers.
+    Stata, SPSS and SAS store a value as a number with a label, such as 1 for "male".
+    `uses` says how the scheme uses each column. A column keeps its labels if it is used
+    as names of categories, as free text, or as a target with classes. Other columns
+    give the numbers.
     """
     naming = {"name", "text"}
     has_event_code = isinstance(config.event_class, int | float)
@@ -148,8 +152,10 @@ def choose_labels(
         for name, stored in file.find_stored(file.described).items():
             term = file.described[name]
             missing[stored] = list_missing(term)
-            # A site's description may list its codes as labels or as numbers, and
-            # the column is read in the same way.
+            # A site may describe its own data, and map the column's values to the
+            # scheme's (`tables/description.py`). If it gives those values as text, the
+            # column is read as labels. If it gives them as numbers, the column is read
+            # as numbers.
             if types := {type(x) for code in term.codes for x in code.own}:
                 own = own - {stored} if str in types else own | {stored}
         return file._replace(reader=file.reader.use_numbers(own, missing, log))
@@ -195,7 +201,8 @@ def match_columns(
 def find_width(blocks: Sequence[RowBlock], name: str) -> int:
     """Returns the vector length of column `name`, from metadata or its first value."""
     widths = [read_libsvm_width(block.file.reader.schema) for block in blocks]
-    # Each libsvm part records only the largest index that occurs in that part.
+    # A large libsvm file is parsed in parts. Each part knows only the largest feature
+    # index that occurs in it, so the width is the maximum over the parts.
     if any(widths):
         return max(widths)
     vectors = blocks[0].read_column(name).drop_null()
@@ -283,8 +290,9 @@ def read_times(
 ) -> NDArray[np.float64]:
     """Converts a column of numbers or times to float64.
 
-    Times become nanoseconds. Without `has_unit` they stay in the unit in which the file
-    stores them, as the runs of the first release need.
+    Times become nanoseconds. If `has_unit` is False, they stay in the unit in which the
+    file stores them. The first release read them in that way, and a run that it began
+    must keep seeing the same values.
 
     Raises:
         ValueError: If the column has another type or has missing values.
@@ -331,8 +339,9 @@ def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
 
     A site's policy uses the hash to count distinct rows, so that copies of one person's
     row do not pass for many people. The hash covers unused columns too, since two
-    people may agree in all that are used. It omits row numbers and the values from
-    partition directories, in which copies differ.
+    people may agree in all that are used. It omits columns of row numbers, and columns
+    that come from the names of directories such as `year=2024`. Copies of a row may
+    differ in those, and would then count as distinct.
     """
     starts = np.cumsum([0, *count_rows(blocks)])
 
@@ -349,8 +358,9 @@ def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
     def read_row(row: int) -> str:
         index = int(np.searchsorted(starts, row, "right")) - 1
         cells = (column[int(row - starts[index])] for column in read_block(index))
-        # Times are taken as integers, since Python's own lack nanoseconds and may lack
-        # the time zone.
+        # Times are hashed as Arrow's integers. Converting them to Python's `datetime`
+        # would lose nanoseconds, and would fail for a time zone that Python does not
+        # know.
         values = (x.value if pa.types.is_temporal(x.type) else x.as_py() for x in cells)
         return hashlib.sha256(ascii(list(map(str, values))).encode()).hexdigest()
 

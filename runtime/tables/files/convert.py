@@ -8,7 +8,9 @@ boundaries and converted to Arrow once, in parallel:
         0-16777201-9c1e.arrow    records in this byte range, read in one dialect
         51d0a7c2e4b8f063.json    the dialect and the parts, written last
 
-Parts are written atomically, so an interrupted conversion can be resumed.
+A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
+text is written, such as its encoding and separator. Parts are written atomically, so an
+interrupted conversion can be resumed.
 """
 
 import collections
@@ -153,7 +155,8 @@ def _convert_parts(
         for span, records in split_records(path, dialect, chunks, PART_BYTES):
             parts.append(parts_dir / f"{span.start}-{span.stop}-{key}.arrow")
             if not _is_intact(parts[-1]):
-                # Waiting here bounds the parts in memory.
+                # Waiting for the oldest part to be written limits how many parts are in
+                # memory at once.
                 if len(pending) > num_threads:
                     pending.popleft().result()
                 pending.append(pool.submit(write_part, records, parts[-1]))

@@ -31,8 +31,9 @@ UNSPLIT = "\x1f"
 CHUNK_BYTES = 2**20
 MAX_SNIFFED_ROWS = 100
 # This pattern finds bytes that speak against Windows-1252, in which accented letters
-# mostly stand alone. A run of them suggests another script, a typical pair suggests
-# UTF-8, and five bytes are undefined.
+# mostly stand alone. It matches three non-ASCII bytes in a row, which suggest another
+# script, a pair of bytes that is typical of UTF-8, and the five bytes that Windows-1252
+# does not define.
 NOT_WESTERN = re.compile(
     rb"[\x80-\xff]{3}|[\xc2-\xdf][\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]"
 )
@@ -51,11 +52,13 @@ class Hints(NamedTuple):
         quotes: How a quotation mark is escaped: `double` or `backslash`. With `none`,
             quotation marks are ordinary text.
         names: Columns that the header is expected to have.
-        is_binding: False for rows to predict, where the hints are those of the training
-            files. A detected dialect then takes precedence if its header has all
-            `names`.
+        is_binding: Whether the hints must be followed. It is False for a file on which
+            a trained model predicts, since the hints describe the training files and
+            this file may be written differently. A detected dialect then takes
+            precedence if its header has all `names`.
         rules: The rules of the release under which the run began
-            (`data/old_formats.py`). Under the oldest, only the separator is detected.
+            (`data/old_formats.py`). Under the rules of the first release, only the
+            separator is detected.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.
     """
@@ -80,7 +83,8 @@ class Dialect(NamedTuple):
         first_line: Line of the first row of values.
         start: The byte offset of that row, once the text is converted to UTF-8.
         is_padded: Whether a space follows each separator.
-        has_bare_na: Whether `NA` without quotes is missing, as R writes it.
+        has_bare_na: Whether `NA` without quotes means a missing value, as in files that
+            R writes.
     """
 
     encoding: str
@@ -137,7 +141,8 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
         if head.startswith(marks):
             return encoding
     if b"\0" in head[:4] or head.startswith((b"PK\3\4", b"PAR1", b"\x1f\x8b")):
-        # The file may be UTF-16 without a byte order mark.
+        # A zero byte at the start may mean UTF-16 without a byte order mark, so an
+        # encoding that the scheme states is trusted.
         if fallback and b"\0" in head[:4]:
             return fallback
         raise DataError(f"{path} is binary, compressed or not UTF-8: {ENCODING_ADVICE}")
@@ -159,8 +164,10 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     lines = list(itertools.islice(_read_lines(path, encoding), 1000))
     marked, lines = lines, [line.lstrip("\ufeff") for line in lines]
     names = set(map(fold_name, hints.names))
-    # Hints that are not binding give way to detection. The hint on quotes is dropped
-    # last, because a header cannot reveal that quotation marks are ordinary text.
+    # If the hints are not binding, detection is tried first, and wins if it finds all
+    # expected columns. The first try keeps the hint on quotes, because detection never
+    # concludes that quotation marks are ordinary text. The second try drops that hint
+    # too.
     for quotes in () if hints.is_binding else dict.fromkeys([hints.quotes, None]):
         free = Hints(quotes=quotes, names=hints.names, text=hints.text)
         dialect = detect_dialect(path, encoding, free)
@@ -186,11 +193,17 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         return Dialect(encoding)
 
     def rate(table: tuple[Dialect, list[Record]]) -> tuple[int, bool, float, int]:
-        """Scores a separator by the expected names found, then by even rows."""
+        """Returns a score by which the best separator sorts last.
+
+        What counts most is the number of expected names in the header. Next is whether
+        the header has several columns, and then the share of rows that have as many
+        cells as the header.
+        """
         header, *rows = (record.cells for record in table[1])
         num_names = len(names.intersection(map(fold_name, header)))
         fit = sum(len(row) == len(header) for row in rows) / max(len(rows), 1)
-        # A comma loses ties, since `1,5;2,5` splits evenly at commas too.
+        # A comma loses ties, since it may be a decimal comma: rows such as `1,5;2,5`
+        # also split into equally many cells at their commas.
         return num_names, len(header) > 1, fit, table[0].separator != ","
 
     dialect, (header, *body) = max(tables, key=rate)
@@ -224,7 +237,9 @@ def find_line(path: Path, dialect: Dialect, row: int) -> int | None:
     )
     if dialect.separator:
         records = _read_records(lines, dialect.separator, dialect.quotes)
-        header = list(dialect.columns)  # Concatenated files repeat their header.
+        # A file that was made by concatenating others repeats its header, and those
+        # lines are not rows.
+        header = list(dialect.columns)
         numbers = (each.first_line - 1 for each in records if each.cells != header)
     else:
         numbers = (number for number, line in enumerate(lines) if ROW.match(line))
@@ -236,7 +251,9 @@ def match_value(separator: str, quotes: str) -> str:
     """Returns a regular expression for a quoted value, up to the next separator.
 
     As in pyarrow, a quotation mark opens a value only at its start. Text may follow the
-    closing mark, unless the value spans lines: two stray marks would look like that.
+    closing mark of a value on one line. A value that spans lines must end at its
+    closing mark. Otherwise two stray marks on different lines would be taken for one
+    long value.
     """
     end = rf"[{re.escape(separator)}\r\n]"
     escape, slash = (r'\\[\s\S]|""', r"\\") if quotes == "backslash" else ('""', "")
@@ -247,15 +264,17 @@ def match_value(separator: str, quotes: str) -> str:
 
 def repeat(expression: str) -> str:
     """Repeats a regular expression without backtracking, so in linear time."""
-    # Early releases of Python 3.11 misplace the end of the match unless the group is
-    # atomic, too.
+    # The possessive `*+` alone should suffice. But early releases of Python 3.11 then
+    # misplace the end of the match, unless the repeated group is atomic, `(?>...)`.
     return f"(?>{expression})*+"
 
 
 def _detect_quotes(text: str, separator: str) -> str:
     """Returns whether quotation marks are escaped by doubling or by a backslash.
 
-    Spark and R write backslashes. The reading that leaves fewer broken values wins.
+    Spark and R write backslashes. Both ways are tried, and the one that leaves fewer
+    *broken* values wins. A quoted value is broken if it is never closed, or if text
+    follows its closing mark.
     """
     if '\\"' not in text:
         return "double"
@@ -291,7 +310,7 @@ def _read_records(
     )
     last_line = 0
     # Python's reader fails on a very long value, which pyarrow can still read. The
-    # records before that value then have to suffice.
+    # error is ignored, so only the records before that value are yielded.
     with contextlib.suppress(csv.Error):
         for cells in reader:
             if any(map(str.strip, cells)):
@@ -312,7 +331,9 @@ def drop_titles(
     best, most_names, most_cells = 0, 0, 0
     for index, record in enumerate(records):
         cells = set(map(fold_name, record.cells)) - {""}
-        # A title has fewer cells than the header. A row of values has no more.
+        # The header has more cells than any title above it, and no row of values has
+        # more cells than the header. So only a record with more cells than all before
+        # it can be the header.
         if len(cells) > most_cells and len(cells & names) > most_names:
             best, most_names = index, len(cells & names)
         # A comment line may have any number of cells, so it does not count.

@@ -38,8 +38,8 @@ def load_or_compute(
 def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
     """Returns the SHA-256 of each file's size and its first and last bytes.
 
-    This identifies a large file cheaply. Changes in the middle are detected later, by
-    the checksums of the blocks.
+    This identifies a large file cheaply. Changes in the middle are detected later, by a
+    checksum that is kept for each block of rows.
     """
     digests = {}
     for path in list_paths(blocks):

@@ -107,9 +107,10 @@ def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
         log(warning)
 
 
-# An opened file is its reader, a dialect and each row's number in the sheet. Only a
-# spreadsheet has the last two. Its dialect makes later stages treat its cells like
-# those of a CSV file.
+# Opening a file gives three things: its reader, a `Dialect` that says how it is
+# written, and the number that each row has in its sheet. Only a spreadsheet has the
+# last two. Having a dialect makes later stages treat its cells like those of a CSV
+# file.
 Opened = tuple[ForeignReader, Dialect | None, Sequence[int]]
 
 
@@ -118,7 +119,8 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
 
     Raises:
         ValueError: If the file is unreadable.
-        DataError: If the sheet is in doubt, or the library for the format is missing.
+        DataError: If it is unclear which sheet to read, or the library for the format
+            is missing.
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
         return _read_variables(path, function, hints.encoding), None, ()
@@ -185,8 +187,9 @@ def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignR
         column = (
             pa.array(values).cast(TYPES[kind]) if kind in TYPES else _make_array(values)
         )
-        # In a numeric column, a letter such as Stata's `.a` codes a missing value, so
-        # its label is dropped.
+        # In a numeric column, a letter such as Stata's `.a` stands for a missing value.
+        # A label for such a letter is dropped, so that the value stays missing and does
+        # not become a category.
         labels = {
             code: label.strip()
             for code, label in labels
@@ -207,12 +210,12 @@ def _find_catalog(path: Path) -> str | None:
 
 
 def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
-    """Replaces codes by their labels, in a column that is ordered by the codes.
+    """Replaces codes by their labels, as categories in the order of the codes.
 
     If several codes share a label, each gets its code appended to stay distinct.
     """
     given = {*values, *labels} - {None}
-    # Only NaN differs from itself.
+    # `code == code` is false only for NaN, which is thus left out.
     codes = sorted(code for code in given if code == code)
     names = {code: labels.get(code) or _format_cell(code) for code in codes}
     counts = Counter(names.values())
@@ -228,7 +231,10 @@ def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
 def _choose_sheet(
     path: Path, sheets: Mapping[str, Any], hints: Hints, log: LogFn
 ) -> str:
-    """Returns the sheet that the scheme names, or else the one with its columns."""
+    """Returns the sheet that the scheme names, or else the likeliest one.
+
+    The likeliest sheet is the one whose header has the most of the scheme's columns.
+    """
     if not sheets:
         raise DataError(f"{path} has no rows")
     names, counts, too_large = set(map(fold_name, hints.names)), {}, []
@@ -251,8 +257,9 @@ def _choose_sheet(
     for problem in too_large:
         log(as_warning(f"{problem}, and is too large to search for the columns"))
     best, *equals = (x for x in counts if counts[x] == max(counts.values()))
-    # For rows to predict, whose hints are not binding, no sheet is chosen silently:
-    # `predict` has no log in which to report the choice.
+    # The hints are not binding for a file on which a trained model predicts. A workbook
+    # with several sheets is then refused, because `diamondc predict` has no log in
+    # which to say which sheet it chose.
     if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):
         advice = "set `sheet` to one of them" if hints.is_binding else "save one alone"
         raise DataError(
@@ -282,8 +289,9 @@ def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> 
     names = tuple(unicodedata.normalize("NFC", name.strip()) for name in header.cells)
     dialect = Dialect("utf-8", ",", header.first_line, "double", names)
     columns = [pa.array(x.cells[i] for x in body) for i in range(len(names))]
-    # `check_totals` reports a line of text. This text has one line for each row of the
-    # sheet, so that the error names the right row.
+    # `check_totals` refuses a row near the end that begins with a word such as `Total`.
+    # It is written for text files, and its error names a line. So it gets a text with
+    # one line for each row of the sheet, which makes that line the row's number.
     text = "\n".join(repr(rows.get(n + 1)) for n in range(max(rows))).encode()
     check_totals(Part(path, dialect, text, 1), pa.table(columns, names=names))
     numbers = {}

@@ -26,7 +26,8 @@ def read_sheets(path: str, sheet: str | None, keeps_gaps: bool) -> dict[str, Any
     """Returns the sheet of this name, or else all sheets that have any rows.
 
     The result maps each sheet's name to its rows, as `_read_rows` returns them. For a
-    sheet that is too large it has a phrase instead, such as "reaches to XFD90000".
+    sheet that is too large it has a phrase instead, such as "reaches to XFD90000",
+    which names its last cell and goes into a message for the user.
     """
     from python_calamine import CalamineError
 
@@ -61,7 +62,9 @@ def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
         names = (name for name in kinds if kinds[name] == SheetTypeEnum.WorkSheet)
         return dict.fromkeys(names, workbook.get_sheet_by_name)
 
-    # calamine loads all sheets of an ODS file at once, so each gets a file of its own.
+    # calamine loads all sheets of an ODS file at once, so one oversized sheet makes it
+    # refuse them all. Each sheet is therefore copied to a temporary file and loaded
+    # alone.
     def load_alone(table: str, name: str) -> Any:
         with tempfile.NamedTemporaryFile(suffix=".ods") as file:
             with zipfile.ZipFile(file.name, "w") as copy:
@@ -79,12 +82,13 @@ def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
 def _read_rows(sheet: Any, keeps_gaps: bool) -> list[tuple[int, list[Any]]]:
     """Returns the number and the cells of each row. A cell with an error is empty.
 
-    One stray cell can add a million empty rows, so these are left out. So are empty
-    columns, unless `keeps_gaps` is set.
+    One stray cell can add a million empty rows, so empty rows are left out. So are
+    empty columns, unless `keeps_gaps` is set.
     """
     if not sheet.height:
         return []
-    # The first column is always kept, since it shows which rows are comments or totals.
+    # The first column is kept even if it is empty. A row is a comment if its first cell
+    # begins with `#`, so no other column may move into that place.
     rows, columns = [], {0}
     for number, cells in enumerate(sheet.iter_rows(), 1):
         if cells.count("") < len(cells):
@@ -108,7 +112,8 @@ def _find_corner(path: str, sheet: str) -> str | None:
         links = fromstring(archive.read("xl/_rels/workbook.xml.rels"))
         [target] = (x.attrib["Target"] for x in links if x.get("Id") == link)
         content = archive.read("xl/" + target.removeprefix("/xl/")).decode()
-        # A cell that only has a format is an element without content.
+        # A cell that has formatting but no value is written as `<c .../>`, which the
+        # pattern skips.
         cells = re.findall(r'<c r="([A-Z]+)(\d+)"[^>]*(?<!/)>', content)
         _, column = max((len(letters), letters) for letters, _ in cells)
     except (KeyError, ValueError, zipfile.BadZipFile):  # The file is no XLSX workbook.
@@ -127,15 +132,18 @@ def read_variables(
         try:
             return call(path, output_format="dict", **options)
         except (UnicodeError, pyreadstat.ReadstatError):
-            # The scheme's encoding is only the second try, since it may be meant for
-            # the files of other sites.
+            # The encoding that the file itself declares is tried first. The scheme's
+            # `encoding` comes second, since all sites share the scheme, and it may be
+            # meant for another site's files.
             return call(path, output_format="dict", encoding=encoding, **options)
 
     if function == "read_xport" and Path(path).stat().st_size % XPORT_RECORD_BYTES:
-        # The format stores no row count, so only its fixed record size reveals a cut.
+        # SAS's XPORT format stores no row count. A file consists of 80-byte records, so
+        # a size that is no multiple of 80 is the only sign that it was cut short.
         raise ValueError("it is truncated")
     formats = read(function, path, metadataonly=True)[1].original_variable_types
-    # pyreadstat knows only a few of the ways in which Stata displays a date.
+    # Stata stores a date as a number with a display format. pyreadstat recognizes only
+    # a few such formats, so it is given all that this file uses for dates and times.
     shown = {x: x.replace("%-", "%").lower() for x in formats.values() if x}
     dates = [x for x in shown if shown[x].startswith(("%td", "%d"))]
     times = [x for x in shown if shown[x].startswith("%tc")]
@@ -165,6 +173,7 @@ if __name__ == "__main__":
             else read_sheets(**request)
         )
     except BaseException as error:
-        # calamine is written in Rust, whose panics do not derive from `Exception`.
+        # calamine is written in Rust, whose panics do not derive from `Exception`. So
+        # `BaseException` is caught.
         sys.exit(str(error))
     print(json.dumps(content, default=str))

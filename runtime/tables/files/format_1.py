@@ -1,9 +1,11 @@
 """Parses text tables as the first release did, for the runs that it began.
 
-The directory of such a run has format 1. Its weights fit the data as it was read then,
-so it keeps these parsers (see `runtime/data/old_formats.py`). pyarrow guesses the type
-of each column in each file or part, and nothing is converted afterwards. Later stages
-recognize such a run by `Rules.guesses_types`.
+The directory of such a run has format 1. Its model was trained on the data as that
+release read it, and other parsing could change the values. So the run keeps using these
+parsers (see `runtime/data/old_formats.py`). In them, pyarrow guesses the type of each
+column separately for each file, or for each part into which a large file is cut.
+Diamond's own conversion of text to numbers and times is skipped. Later stages recognize
+such a run by `Rules.guesses_types`.
 """
 
 import pyarrow as pa
@@ -41,7 +43,7 @@ def parse_typed_csv(part: text.Part) -> pa.Table:
 
 
 def parse_typed_json(part: text.Part) -> pa.Table:
-    """Parses JSON Lines, in which text that looks like a time becomes one."""
+    """Parses JSON Lines, and lets pyarrow turn text that looks like a time into one."""
     options = pyarrow.json.ReadOptions(use_threads=False, block_size=len(part.data) + 1)
     return pyarrow.json.read_json(pa.BufferReader(part.data), options)
 

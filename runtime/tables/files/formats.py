@@ -67,7 +67,8 @@ class ParquetReader:
         """Reads the named columns of one row group."""
         footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
         with pq.ParquetFile(self._path, metadata=footer) as file:
-            # Callers already read several blocks in parallel.
+            # Arrow's own threads are turned off, since callers already read several
+            # blocks in parallel.
             return file.read_row_group(
                 block_index, columns=list(columns), use_threads=False
             )
@@ -88,7 +89,8 @@ class ParquetReader:
 
 @functools.lru_cache(FOOTER_CACHE_SIZE)
 def _read_footer(path: Path, mtime_ns: int) -> pq.FileMetaData:
-    # The time is only part of the cache's key, so that a rewritten file is read again.
+    # The modification time is not used here. It is an argument only so that it becomes
+    # part of the cache's key, and a rewritten file is read again.
     del mtime_ns
     return pq.read_metadata(path)
 
@@ -149,7 +151,7 @@ class ArrowStreamReader:
 
 
 def open_arrow(path: Path) -> BlockReader:
-    """Opens an Arrow file or stream, which have the same ending."""
+    """Opens an Arrow file or stream, whichever its first bytes show it to be."""
     with path.open("rb") as file:
         is_stream = file.read(4) == b"\xff" * 4
     return ArrowStreamReader(path) if is_stream else ArrowReader(path)

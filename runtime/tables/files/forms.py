@@ -3,8 +3,9 @@
 Numbers have a decimal point or a decimal comma, and dates have the day or the month
 first. A single value such as `1,234` or `03/04/2024` fits both forms. So
 `examine_column` parses the whole column in both, and `choose_form` takes the one that
-fits all values. If both fit and disagree, the scheme's setting or the table's other
-columns decide. Failing that, the user gets an error and no guess.
+fits all values. If both fit and disagree, the scheme's setting `decimal` or `dates`
+decides. Without that setting, the column takes the form that the table's other columns
+need. If they do not settle it either, the user gets an error instead of a guess.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -40,7 +41,8 @@ class Evidence(NamedTuple):
 
     Attributes:
         misfits: For each form that does not fit, the block, row and text of a value.
-        ambiguous: The same for a value that fits both forms with different results.
+        ambiguous: The block, row and text of a value that fits both forms with
+            different results.
     """
 
     misfits: dict[str, tuple[RowBlock, int, str]]
@@ -61,7 +63,8 @@ def examine_column(
             if form in misfits or is_same:
                 continue
             column_type = ColumnType(kind, form, config.missing_values)
-            # The first rows mostly rule a form out, which saves parsing the rest.
+            # If a form does not fit, the first 100 rows usually show it, which saves
+            # parsing the rest.
             for sample in (texts[:100], texts):
                 values = column_type.convert(sample)
                 if values.null_count:
@@ -102,16 +105,18 @@ def choose_form(
     """Returns the form of a column, or None if all forms give the same values.
 
     `use` is the column's role, which selects the advice in an error. `setting` is the
-    form that the scheme states, if any. `likely` has the forms that other columns have
-    decided, and settles an ambiguous column if it has just one. `DataError` is raised
-    if no form fits, or if the choice stays open.
+    form that the scheme states, if any. `likely` has the forms that other columns of
+    the table need. If this column fits both forms with different results, and `likely`
+    has exactly one form, that form is chosen. `DataError` is raised if no form fits, or
+    if the choice stays open.
     """
     misfits, ambiguous = evidence
     forms = [form for form in FORMS[kind] if setting in (None, form)]
     fitting = [form for form in forms if form not in misfits]
     if not fitting:
-        # The error is that of the form that fits the most rows before it fails, since
-        # that form is probably the intended one.
+        # No form fits. The error quotes the value at which a form first failed, for the
+        # form that got furthest through the rows, since that is probably the intended
+        # one.
         block, row, text = max(
             (misfits[form] for form in forms),
             key=lambda m: (m[0].is_held_out, m[0].file.path, m[0].first_row + m[1]),
@@ -135,8 +140,9 @@ def choose_form(
         return None
     block, row, text = ambiguous
     is_point = kind == "numbers" and "," not in text
-    # `1.234` means a thousand only in countries with a decimal comma, whose CSV files
-    # are separated by semicolons. In other files the point is taken as decimal.
+    # The point in `1.234` separates thousands only in countries with a decimal comma,
+    # whose CSV files are separated by semicolons. In other files it is taken as a
+    # decimal point, unless other columns show otherwise.
     if is_point and not (block.file.dialect and block.file.dialect.separator == ";"):
         likely = likely or {"point"}
     if len(likely) == 1:
@@ -156,16 +162,19 @@ def refuse_close_calls(
 ) -> None:
     """Refuses a column in which a single row could decide what other rows mean.
 
-    One `1,5` makes every `1,234` of its column a fraction. Differential privacy cannot
-    hide a row that changes all others. So a private run takes the decimal comma, or the
-    month first, only if the scheme says so or if at least two rows need it. Two tables
-    that differ in one row, and that are both accepted, then have the same values in all
-    other rows.
+    A single `1,5` can only have a decimal comma, so it turns every `1,234` in its
+    column from 1234 into 1.234. Differential privacy cannot hide a row that changes all
+    others. So a private run takes the decimal comma, or the month first, only if the
+    scheme says so or if at least two rows need it. Removing one row may then cause the
+    table to be refused, but it never changes the values of the other rows.
 
     Args:
-        blocks: All rows of the table, also those that `where` leaves out.
-        ranges: The types in which `within` conditions read their columns. They replace
-            the usual type of a column that is also a category.
+        blocks: All rows of the table, including those that the scheme's filter `where`
+            leaves out.
+        ranges: For each column that the filter tests against a range with `within`, the
+            type as which it is parsed for that test. This type is checked instead of
+            the column's usual one, which has no form if the column is also used as a
+            category.
         config: The table's settings.
 
     Raises:
