@@ -13,10 +13,11 @@ from jax.sharding import NamedSharding
 
 
 def count_tpu_hosts() -> int:
-    """Returns the number of hosts of the Cloud TPU pod that this is one of, or 0."""
+    """Returns the number of hosts in this machine's Cloud TPU pod, or 0 outside one."""
     from jax._src import clusters
 
-    # Neither asks the cloud's metadata server unless this machine has TPU chips.
+    # Neither class asks the cloud's metadata server unless this machine has TPU chips,
+    # so the check is quick on other machines.
     for pod in (clusters.GkeTpuCluster, clusters.GceTpuCluster):
         if pod.is_env_present():
             return pod.get_process_count()
@@ -78,10 +79,11 @@ def get_process_index_and_count() -> tuple[int, int]:
 
 
 def bind_cpu_collectives(ip: str) -> None:
-    """Binds the CPU backend's gloo collectives to one of this host's IP addresses.
+    """Makes collectives between CPU processes use one of this host's IP addresses.
 
-    By default gloo uses the address that the hostname resolves to. Call this after
-    `jax.distributed.initialize` and before the first use of a device.
+    They run on the library gloo, which by default uses the address that the hostname
+    resolves to. Call this after `jax.distributed.initialize` and before the first use
+    of a device.
     """
     from jax._src import xla_bridge
     from jax._src.lib import _jax  # type: ignore[attr-defined]
@@ -100,10 +102,12 @@ def bind_cpu_collectives(ip: str) -> None:
 def copy_within_process(
     array: jax.Array, sharding: NamedSharding, devices: Sequence[jax.Device]
 ) -> jax.Array:
-    """Copies this process's shards to its `devices` in a mesh of the same shape.
+    """Copies this process's shards of `array` to other devices of the same process.
 
-    `jax.device_put` would take that for a transfer between processes. Given one shard
-    at a time, it spends several times as long in Python as the copy takes.
+    `devices` are those devices, and `sharding` is over a mesh of the same shape as the
+    array's. Given the whole array, `jax.device_put` would treat the copy as a transfer
+    between processes. Given one shard at a time, it would spend several times as long
+    in Python as the copy takes.
     """
     from jax._src.interpreters import pxla
 

@@ -51,11 +51,13 @@ def sweep(
 ) -> SweepResult:
     """Searches the settings in a scheme's `vary`, as `diamondc sweep` does.
 
-    The search is stored in the directory `out`, and another call continues it. The
-    limits `trials` and `seconds` count what earlier calls have used too.
+    The search is stored in the directory `out`, and another call continues it. `trials`
+    limits the number of trials and `seconds` their time. Both limits count what earlier
+    calls have used too.
 
-    `parts` are `model`, `loss`, `optimizer`, `metrics` and `forward`, as for `run`. A
-    continued search does not check whether their code has changed.
+    `parts` are the keyword arguments `model`, `loss`, `optimizer`, `metrics` and
+    `forward`, as for `run`. A continued search does not check whether their code has
+    changed, so use a new `out` after changing it.
     """
     scheme, parts["model"] = api._name_model(scheme, parts.get("model"))
     api._issue_warnings(verify_scheme(scheme))

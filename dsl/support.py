@@ -28,7 +28,7 @@ RUNNERS = {
 
 
 class Need(Enum):
-    """A feature that has a row in the table. Its value names it in messages."""
+    """A feature that has a row in `SUPPORT`. Its value is its name in messages."""
 
     SUMS = "learning by sums"
     POPULATION = "a population"
@@ -48,8 +48,9 @@ class Need(Enum):
 class Cell(NamedTuple):
     """Whether one feature works with one runner, why not, and what to do instead.
 
-    "warns" means that it works in part, "not yet" that it is not built, and "never"
-    that it has no meaning there. In `reason`, `{model}` stands for the model's name.
+    The verdict "warns" means that the feature works in part, "not yet" that it is not
+    built, and "never" that it has no meaning for that runner. In `reason`, `{model}`
+    stands for the model's name.
     """
 
     verdict: Literal["works", "warns", "not yet", "never"]
@@ -64,8 +65,8 @@ _ADAPTIVE = {
     "compile mesh reference compare sweep": WORKS,
     "plan": Cell("not yet", "its cost in steps is unknown", "add it after planning"),
 }
-# A key lists one or more runners, separated by spaces. There is no default, so each row
-# must decide on every runner.
+# Within a need's row, a key lists one or more runners, separated by spaces. There is no
+# default, so each row must have a cell for every runner.
 SUPPORT = {
     Need.SUMS: {
         "mesh serve sweep": WORKS,

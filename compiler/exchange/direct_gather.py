@@ -2,8 +2,9 @@
 
 gloo, the library of collectives between CPU processes, passes an all-gather around a
 ring of N devices, which costs N - 1 hops in turn. XLA's all-to-all posts all its sends
-and receives at once, so one whose rows are N copies of the operand delivers the same
-bytes after one hop. `plan/transports.py` says when that is faster.
+and receives at once. So an all-to-all in which each device sends a copy of its operand
+to every other gives the all-gather's result after one hop. `plan/transports.py` says
+when that is faster.
 
 The replacement happens only when the traced step is lowered to XLA. The trace has the
 same all-gathers wherever it runs, so no code that analyzes, differentiates or splits it
@@ -37,7 +38,9 @@ def compile_with_direct_gathers(
         num_bytes: int, names: tuple[str, ...]
     ) -> Callable[..., jax.Array] | None:
         axis = by_names.get(names)
-        # Outside a `shard_map` over all axes, XLA partitions the operand further.
+        # Only a gather over a single axis, inside a `shard_map` over all axes, is
+        # replaced. Elsewhere XLA partitions the operand further, so `num_bytes` is not
+        # what a device sends.
         if axis is None or get_manual_device_kind() is None:
             return None
         is_direct = is_gathered_directly(num_bytes, axis)

@@ -26,7 +26,7 @@ from diamond.compiler.step.context import StepContext
 
 
 def locate_layers(context: StepContext, state: Any) -> dict[str, list[int]]:
-    """Returns where each layer's optimizer state lies among the state's leaves.
+    """Returns the indices of each layer's optimizer state among the state's leaves.
 
     The layers are in the order of their turns. Without offloading, the result is empty.
     """
@@ -43,7 +43,8 @@ class SegmentTurns:
     """Compiles the segments of an update as one turn for each layer.
 
     Args:
-        body: The traced update, whose first inputs and whose outputs are the state.
+        body: The traced update. Its first inputs are the old training state, and its
+            outputs are the new one.
         leaves: The result of `locate_layers`.
         mesh: The replica's devices.
     """
@@ -55,7 +56,9 @@ class SegmentTurns:
         for equation in body.eqns:
             found = (sources.get(v, ()) for v in filter_vars(equation.invars))
             sources |= dict.fromkeys(equation.outvars, set[str]().union(*found))
-        sources |= self._new  # A state that is reset derives from nothing.
+        # A new optimizer state belongs to its layer even if it does not derive from the
+        # old one, as when it is reset to zeros.
+        sources |= self._new
         self._layers = {v: min(own) for v, own in sources.items() if len(own) == 1}
 
     def compile(

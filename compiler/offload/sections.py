@@ -40,9 +40,10 @@ class Sections:
     Each section traces all of `function`, with zeros for what it is not given. Whatever
     the section's result does not need is dead code, which the compiler removes.
 
-    In all methods, `layers` holds parameters and variables by name, with a single block
-    under `blocks`. `x` lists the arrays that pass from one block to the next, for every
-    call that `function` makes to the model.
+    In all methods, `layers` holds parameters and other variables, such as batch
+    statistics, by name, with a single block under `blocks`. `x` lists the activations
+    that pass from one block to the next. If `function` calls the model several times,
+    it lists those of every call.
     """
 
     def __init__(
@@ -64,7 +65,11 @@ class Sections:
         return self._call(layers, None, x, batch)[2]
 
     def check(self, batch: Any) -> None:
-        """Raises `ValueError` unless the sections in turn compute `function`."""
+        """Raises `ValueError` unless running the sections in turn computes `function`.
+
+        That fails if code outside the blocks reads their parameters, or if the last
+        block's output is fed into the blocks again.
+        """
         x = jax.eval_shape(self.embed, {}, None, batch)
 
         def read_crosswise(given: Params, batch: Batch) -> Any:
@@ -86,7 +91,8 @@ class Sections:
 
         def mark(x: jax.Array, name: str) -> Any:
             marks.append(name)
-            # Under a `vmap` over examples, a reshape moves their dim to the front.
+            # Under a `vmap` over examples, a reshape moves their dim to the front. The
+            # reshape thus gives the marked input and output the same layout.
             return checkpoint_name(x.reshape(*x.shape, 1), name).reshape(x.shape)
 
         def replace(block: Any, x: Tree) -> Tree:

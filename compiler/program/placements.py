@@ -15,8 +15,8 @@ from diamond.compiler.program.row_executables import HostRowExecutables, RowExec
 def choose_executables(plan: Plan) -> type[Executables]:
     """Returns the class that compiles and runs a plan's steps.
 
-    A plan whose delayed averages are computed on extra CPU devices, called twins, has
-    another class, which the caller chooses.
+    The result does not cover a plan whose delayed exchanges overlap with its steps on
+    extra CPU devices. The caller chooses another class for such a plan.
     """
     if plan.offload != "none":
         is_streamed = plan.offload == "parameters"

@@ -2,7 +2,8 @@
 
 With `offload`, state lives in host memory and visits the device one layer at a time, in
 that layer's *turn*. Replicas normally pack all their tensors into shared messages,
-which would need all layers on the device at once.
+which would need all layers on the device at once. Here each layer gets messages of its
+own.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,27 +19,31 @@ from diamond.dsl.legality.layers import get_layer_name
 
 
 def name_layers(plan: Plan) -> list[str]:
-    """Returns the name of each tensor's layer, or nothing without `offload`."""
+    """Returns the name of each tensor's layer, or an empty list without `offload`."""
     tensors = plan.tensors if plan.offload != "none" else ()
     # A pipeline stage stacks its blocks in one array for each kind of weight. Such an
-    # array is copied whole, and so counts as a layer of its own.
+    # array is copied between host and device as a whole, and so counts as a layer of
+    # its own.
     return [t.path if t.is_stacked else get_layer_name(t.path) for t in tensors]
 
 
 def mix_by_layer(mixer: Mixer, plan: Plan, indices: Sequence[int]) -> Mixer:
     """Wraps a mixer, which averages over replicas, so that it runs once per layer.
 
-    Each layer gets its own messages, and its own state under its name. `indices` are
-    the positions in `plan.tensors` of the tensors that the mixer gets.
+    Each layer gets its own messages. The mixer's state, such as residuals, becomes a
+    dict with an entry for each layer's name. `indices` are the positions in
+    `plan.tensors` of the tensors that the mixer gets.
 
-    The means stay the same, since compression never groups values of different tensors.
+    The means are the same as without the wrapper, since compression never groups values
+    of different tensors.
     """
     if plan.offload != "parameters":
         return mixer
     layers = list(map(name_layers(plan).__getitem__, indices))
 
     def split(values: Leaves) -> Iterator[tuple[str, Leaves]]:
-        # A leaf keeps its position, which seeds its random numbers.
+        # Other layers' arrays become None instead of being removed. Each array thus
+        # keeps its position in the list, which seeds its random numbers in a codec.
         for name in dict.fromkeys(layers):
             yield name, [x if layers[i] == name else None for i, x in enumerate(values)]
 

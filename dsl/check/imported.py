@@ -42,7 +42,7 @@ def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
 def check_imported_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
     """Warns if the folder of an imported model is missing or incomplete.
 
-    It is no error, since a participant in a run between machines may check the scheme
+    This is only a warning, since a site in a run between machines may check the scheme
     before it has received the model.
     """
     if (name := get_folder(scheme.model)) and (

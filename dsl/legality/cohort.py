@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:
-    """Checks these settings by themselves, and against the model and a table's `key`.
+    """Checks the cohort's settings, alone and against the model and a table's `key`.
 
     A `key` joins the columns that different parties hold about the same rows.
     """
@@ -39,7 +39,8 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
         message = "`may_differ` has no meaning unless sites have files of their own"
         advice = "remove it, or set `partition = files`"
         yield Finding("D178", message, ("data", "may_differ"), help=advice)
-    # A scheme without a model gets one from Python later, which may learn by sums.
+    # A scheme without a model gets one from Python later. That model may learn by sums,
+    # so the rules for gradient descent are not applied to such a scheme.
     has_gradients = scheme.model is not None and entry.regime.has_gradients
     if table.scale == "limits" and entry.name and not has_gradients:
         message = "`scale = limits` has no meaning for a model that learns by sums"

@@ -51,8 +51,9 @@ def check_group_optimizers(
 ) -> Iterator[Finding]:
     """Applies a rule about `train.optimizer` to the optimizer of each group.
 
-    The rule sees a scheme with the group's optimizer in that place. Only the findings
-    that point at the optimizer are kept, and they are moved to the group.
+    `rule` is a legality check. It is run on a copy of the scheme whose
+    `train.optimizer` is the group's optimizer. Only the findings that point at the
+    optimizer are kept, and they are changed to point at the group.
     """
 
     def move(path: SchemePath, index: int) -> SchemePath:
@@ -71,7 +72,7 @@ def check_group_optimizers(
 
 
 def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
-    """Checks the patterns against the paths of a built model's parameters."""
+    """Checks the patterns of groups and of LoRA against a built model's parameters."""
     if train.adapt is not None:
         layers = [x for x in map(find_adapted_layer, paths) if x is not None]
         names = [

@@ -2,8 +2,8 @@
 
 The guarantee holds only if an example affects the run through nothing but its clipped
 gradient, to which noise is added. These rules reject each setting that opens another
-way. The module also counts the devices whose gradients are summed exactly, since those
-can share the noise among themselves.
+way. The module also counts the devices whose gradients are summed without compression
+or delay, since each of those need add only a share of the noise.
 """
 
 import math
@@ -29,7 +29,8 @@ from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
-# A leak has the path of the offending setting, its name with the reason, and advice.
+# A conflict has the path of the offending setting, its name with the reason, and
+# advice.
 Conflict = tuple[SchemePath, str, str]
 _STRATEGY_REASONS: dict[type, str] = {
     Expert: "examples compete for the experts, so one affects the others",
@@ -40,7 +41,7 @@ _STRATEGY_REASONS: dict[type, str] = {
 
 
 def check_privacy(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects each setting by which examples would act without noise."""
+    """Rejects each setting through which examples would affect a run without noise."""
     if scheme.train.privacy is None:
         return
     for conflicts in (_iter_leaks, _iter_unbuilt):
@@ -107,7 +108,11 @@ def _iter_unbuilt(scheme: Scheme) -> Iterator[Conflict]:
 
 
 def check_budget(scheme: Scheme) -> Iterator[Finding]:
-    """Holds one run to the policy's `epsilon`. The runtime adds up all runs."""
+    """Checks that a run's privacy guarantee is within the budget of its policy.
+
+    The policy's `epsilon` and `delta` limit all runs on the data together. This check
+    sees only one run, and the runtime adds up what all runs have spent.
+    """
     policy, train = scheme.policy, scheme.train
     if policy is None or (policy.epsilon is None and policy.delta is None):
         return
@@ -117,7 +122,8 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
         yield Finding("D211", message, ("policy",), "e.g. `epsilon = 8; delta = 1e-4`")
         return
     if train.privacy is None and scheme.model is None and scheme.data is None:
-        return  # A policy's own file has no training.
+        # A file with only a policy trains nothing, so it needs no `privacy`.
+        return
     if train.privacy is None:
         message = "the policy allows only runs with differential privacy"
         expected = "`privacy = private(epsilon = ...)` in `train`"
@@ -141,8 +147,9 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
 def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:
     """Returns how many devices sum their gradients before anything else reads them.
 
-    These devices can divide the noise among themselves, since only their sum is used. A
-    codec, a delay or the boundary of a site would expose a part with too little noise.
+    These devices can divide the noise among themselves, since only their sum is used.
+    The group ends at an axis with a codec or a delay, or at the boundary of a site.
+    There a single member's part is seen by itself, so it needs the full noise.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Int8, Replicas
@@ -172,7 +179,10 @@ def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:
 
 
 def _is_exact(term: object) -> bool:
-    """Whether a clause is known to keep a plain sum. Any new term is not."""
+    """Returns whether a term of a `replicas` block leaves gradients an exact sum.
+
+    A term that is not listed here counts as inexact, which errs towards more noise.
+    """
     if isinstance(term, AllReduce):
         return term == AllReduce(algorithm=term.algorithm)
     if isinstance(term, ParameterServer):

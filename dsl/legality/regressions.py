@@ -12,11 +12,14 @@ from diamond.dsl.vocabulary.scheme import Scheme
 def check_inference(scheme: Scheme) -> Iterator[Finding]:
     """Rejects conflicting options of a regression, and clusters that span sites.
 
-    At most one of `l2`, `firth` and non-classical `errors` may be set. Clustered errors
-    need all rows of a cluster at one site, the holder of those rows.
+    At most one of three options may be set: the ridge penalty `l2`, Firth's bias
+    correction `firth`, and standard `errors` other than the classical ones. Clustered
+    standard errors treat the rows with the same value in the table's `group` column as
+    one cluster, and need all of those rows at one site.
     """
     model, data = scheme.model, scheme.data
-    # A user's own model may use the same names for other settings.
+    # A user's own model may use the same names for other settings, so it is not
+    # checked.
     if isinstance(model, PluginSums):
         return
     errors = getattr(model, "errors", "classical")

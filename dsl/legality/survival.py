@@ -13,7 +13,8 @@ from diamond.dsl.vocabulary.queries.regime import find_model_entry
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Describe, KaplanMeier, get_also
 
-# A survival curve has at most this many times, which allows daily ones for 50 years.
+# A survival curve is computed at no more than this many points in time, which is enough
+# for one a day over 50 years.
 MAX_TIMES = 20_000
 
 

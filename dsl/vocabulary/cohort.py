@@ -24,10 +24,10 @@ def _exclude_arg() -> Any:
 class Within(Term):
     """Keeps the rows whose number or date, such as "2024-03-31", is in a range.
 
-    `within` takes numbers or dates, and includes both ends. A last date includes its
-    whole day, and times with a zone are read in UTC. A missing value is an error,
-    except under `missing = drop` or `missing = mean`, which leave the row out as
-    incomplete.
+    `within` takes numbers or dates, and includes both ends. A date as `maximum`
+    includes its whole day, and times with a zone are read in UTC. A missing value in
+    the column is an error, unless the table has `missing = drop` or `missing = mean`.
+    Either one leaves the row out as incomplete.
     """
 
     column: str = _column_arg()
@@ -38,9 +38,9 @@ class Within(Term):
 
 @record
 class Among(Term):
-    """Keeps the rows that have one of some values.
+    """Keeps the rows whose value in a column is one of the listed `values`.
 
-    A row with a missing value does not meet the condition.
+    A missing value counts as none of the listed values.
     """
 
     column: str = _column_arg()
@@ -54,8 +54,9 @@ class Among(Term):
 class Order(Term):
     """Orders the values of a category or of the target. The first is the reference.
 
-    Without `levels`, `kmeans`, `components`, `factors` and your own sums sort values as
-    text.
+    A regression compares each other value with the reference. If a table's `levels` has
+    no `order` for a column, the models `kmeans`, `components` and `factors`, and your
+    own models that learn by sums, sort its values as text.
     """
 
     column: str = _column_arg()

@@ -17,16 +17,21 @@ class Private(Term):
     Each step takes a secret random sample whose expected size is the data's `batch`,
     clips the gradient of every example, and adds Gaussian noise to their sum.
 
-    In a very short run, a given row may be unlikely to be sampled at all. If that
-    probability is below ten times `delta`, Diamond lowers `delta` to a tenth of the
-    probability, and adds the noise for that.
+    In a very short run, the probability that a given row is ever sampled may be close
+    to `delta`. The guarantee would then hold with hardly any noise, and leave the
+    sampled rows unprotected. So Diamond calibrates the noise for a `delta` of at most a
+    tenth of that probability.
 
-    The noise allows for a few spare steps, which restarts use up. To lose none of them,
-    a run waits for each checkpoint to be written. If a stop signal arrives while the
-    training step is being compiled, the run waits for that too.
+    Every sample spends privacy, including that of a step which is repeated after a
+    crash. The noise is therefore calibrated for 5% more steps than the run has, and at
+    least 5 more. To keep repeats few, training pauses while a checkpoint is written, so
+    that a crash loses only the steps since that checkpoint. Samples are also drawn
+    ahead while the step is being compiled, so a stop signal waits for the compilation
+    instead of wasting them.
 
-    An example's loss is that of a batch of this example alone, and for a `diamond.Mean`
-    it is the numerator. A gradient that is not finite silently counts as zero.
+    An example's loss is that of a batch of this example alone. If your loss returns a
+    `diamond.Mean`, which is a sum and the count to divide it by, only the sum is used.
+    A gradient that is not finite silently counts as zero.
 
     Example:
         >>> Private(epsilon=3).delta

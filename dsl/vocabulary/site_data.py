@@ -2,8 +2,9 @@
 
     site { files = "export.csv"; columns = [column(name = age, own = Alter)] }
 
-It has a file of its own, and is no part of a `Scheme`, so that nothing which stores or
-sends a scheme can carry it along. `runtime/tables/description.py` applies it.
+The *study* is the run that all sites share, and its scheme names the columns. The block
+has a file of its own and is no part of a `Scheme`, so it is never stored or sent along
+with one. `runtime/tables/description.py` applies it.
 """
 
 import dataclasses
@@ -15,7 +16,7 @@ from diamond.dsl.vocabulary.data import Table
 
 
 def _table_arg(name: str) -> Any:
-    """Declares the argument that replaces the table's own of this name."""
+    """Declares an argument that overrides the one of the same name in `data table`."""
     [field] = (each for each in dataclasses.fields(Table) if each.name == name)
     return dataclasses.field(default=None, metadata=field.metadata)
 
@@ -34,18 +35,21 @@ class SiteCode(Term):
 
 @record
 class SiteColumn(Term):
-    """One column of the study. A number becomes (x + shift) * factor / divisor.
+    """One column of the study. A number x becomes (x + shift) * factor / divisor.
 
     `missing_values` are compared with the values in the file, before any conversion.
 
-    A value that `codes` does not list is an error, unless the column has
-    `others = keep`, which leaves it as it is. Words match in their exact case, and
-    numbers by their value. For a labelled column of Stata, SPSS or SAS, list either the
+    `codes` translates the site's values to the study's. A value that it does not list
+    is an error, unless the column has `others = keep`, which leaves the value as it is.
+    Words match in their exact case, and numbers by their value. Stata, SPSS and SAS can
+    store a column as numbers with a label for each. For such a column, list either the
     numbers or the labels.
 
     A file of Stata or SPSS can declare an order of a column's values. With `codes`,
-    that order is ignored, which may change the column's reference level. If several of
-    the site's values become one, the policy's `rows` counts their rows together.
+    that order is ignored, which may change the reference level, the value with which a
+    regression compares the others. A policy's `rows` is the fewest rows that a category
+    may have. If several of the site's values become one, their rows count together
+    towards it.
     """
 
     name: str = arg("the study's name", allows_bare_name=True)

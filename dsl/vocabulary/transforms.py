@@ -2,8 +2,8 @@
 
     model logistic { terms = [log(column = crp), interaction(columns = [arm, sex])] }
 
-A transform replaces its column, also in an interaction.
-`runtime/sums/regressions/design.py` computes them.
+A transform replaces its column, so an interaction that names the column uses the
+transformed values. `runtime/sums/regressions/design.py` computes the terms.
 """
 
 from typing import Any
@@ -41,7 +41,7 @@ class Powers(Term):
 
 @record
 class Bands(Term):
-    """Replaces a column by a category of ranges, which include their lower edge."""
+    """Replaces a column by a category of ranges, each including its lower edge."""
 
     column: str = _column_arg()
     edges: tuple[float, ...] = arg("where each band but the lowest begins, rising")
@@ -61,9 +61,10 @@ class Spline(Term):
 
 @record
 class Interaction(Term):
-    """Adds the products of columns, for each level but a category's reference.
+    """Adds the products of columns as further inputs.
 
-    An interaction of three columns adds only the products of all three. To get R's
+    A category contributes an indicator for each of its values except the reference. An
+    interaction of three columns adds only the products of all three. To get R's
     `a * b * c`, also list the three pairs as interactions.
     """
 

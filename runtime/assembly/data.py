@@ -70,8 +70,8 @@ def open_scheme_data(
 ) -> Dataset:
     """Opens the part of a scheme's data that this process needs.
 
-    With `partition = files`, the result describes only the local sites until it is
-    passed through `gather_site_metadata`.
+    If each site has files of its own (`partition = files`), the result describes only
+    this process's sites until it is passed through `gather_site_metadata`.
 
     Args:
         scheme: A scheme that declares data.
@@ -81,8 +81,10 @@ def open_scheme_data(
         log: Receives progress messages, e.g. about slow file conversions.
         gather_results: Runs a function in every process and returns all results.
         policies: Limits on the local sites' data, besides those of the scheme's own
-            policy. They are checked before anything is handed to `gather_results`.
-        rules: The rules of the release under which the run began.
+            policy. They are checked before any statistic of the data is sent to another
+            process.
+        rules: How the release under which the run began read its data. A resumed run
+            must keep reading it that way (`data/old_formats.py`).
         descriptions: The sites' own descriptions of their tables, if they have any.
 
     Raises:
@@ -125,8 +127,8 @@ def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
             CrossEntropy() if has_classes(scheme.model, config) else MeanSquaredError()
         )
         train = replace(train, loss=loss)
-    # A batch of one row for each site is the smallest, so it fits any data that has
-    # rows.
+    # The batch size does not matter if a step reads all rows. One row for each site is
+    # the smallest, so it fits any data that has rows.
     if regime.step_reads_all_rows:
         config = replace(config, batch=count_sites(scheme))
     return replace(scheme, data=config, train=train)
@@ -183,10 +185,10 @@ def _is_absent(root: Path, pattern: str) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class _Opener:
-    """Opens a scheme's data with the functions of its `Source`.
+    """Opens a scheme's data with the functions for its kind of data, its `Source`.
 
     If the local sites have policies, `limits` is checked as the files are read, before
-    anything about them is told to other sites.
+    any statistic of the files is sent to other sites.
     """
 
     scheme: Scheme
@@ -195,7 +197,7 @@ class _Opener:
     descriptions: Descriptions | None
 
     def open_whole(self, local_sites: Sequence[int]) -> Dataset:
-        """Opens data that every process reads whole, and deals it to any sites."""
+        """Opens data that every process reads whole, and divides it among any sites."""
         config: Any = self.scheme.data
         whole, num_sites = self._read(config), count_sites(self.scheme)
         data = find_source(config).open(whole, self.options, num_sites)
@@ -225,7 +227,9 @@ class _Opener:
         own: list[Any] = [None] * count_sites(scheme)
 
         def scan_sites() -> list[Any]:
-            # Files are read inside the gather, so that a failure reaches every process.
+            # A *scan* is the summary of a site's data that the others need in order to
+            # encode theirs alike. The files are read inside the function that is
+            # gathered, so that a failure to read them is raised on every process.
             for site in sites:
                 site_config = self._make_site_config(site)
                 with self._name_site_in_errors(site):
@@ -236,14 +240,14 @@ class _Opener:
         by_process = (gather if has_scans(scheme) else gather_locally)(scan_sites)
         scans = coalesce(own, by_process, find_scan_format(config).check)
         is_whole = all(scans)
-        # With a single process, a site can lack a scan only under `explain`, which then
-        # uses that of the first site.
+        # With a single process, a site lacks a scan only if `diamondc explain` has not
+        # found its files. The first site's scan then stands in for it.
         if len(by_process) == 1:
             scans = [scan or scans[first] for scan in scans]
         open_site, opened = source.agree(scheme, read, scans, is_whole), {}
         for site in sites:
             with self._name_site_in_errors(site):
-                # All sites have the same classes, so one list of them is enough.
+                # All sites have the same classes, so only the first site logs them.
                 log = self.options.log if site == first else no_log
                 opened[site] = open_site(site, log)
                 if limits:

@@ -23,7 +23,10 @@ from diamond.runtime.training.session import Session
 
 
 def explain_session(session: Session, machine: Machine | None = None) -> str:
-    """Returns the report of `diamondc explain`, with times if given a machine."""
+    """Returns the report of `diamondc explain`.
+
+    If `machine` describes the hardware's speeds, the report also predicts times.
+    """
     shapes, is_on_cpu = session.step_shapes, session.scheme.accelerator is None
     plan = add_flops(session.estimate_activations(), session.task, shapes)
     transport = machine.transport if machine else find_transport(session.scheme)
@@ -71,7 +74,8 @@ def list_disclosures(session: Session) -> list[str]:
         return []
     from diamond.runtime.policy.disclosure import describe_metrics, describe_statistics
 
-    # Sites with masked sums connect to a coordinator, and share no run directory.
+    # Sites with masked sums connect to a coordinator and share no run directory, so the
+    # list omits what that directory would reveal.
     if is_masked(scheme):
         statistics = describe_statistics(scheme, session.data, has_digests=False)
         return [*statistics, "any losses, and the sums of its metrics (masked)"]

@@ -26,8 +26,8 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
         UrlError: If `name` is a URL that names no supported bucket.
     """
     location = parse_url(name)
-    # A local path may still be the copy of a bucket, since a launcher passes that path
-    # to the processes that it starts.
+    # A local path may itself be the copy of a bucket, since a launcher passes that path
+    # to the processes that it starts. Such a path needs the setup below too.
     if location is None and not is_copy(to_local_path(name)):
         return to_local_path(name)
     from diamond.runtime.buckets.homes import BucketCopy, find_copy
@@ -39,7 +39,8 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
 def open_to_read(name: str | os.PathLike[str], warn: NoteFn = warn_user) -> Path:
     """Returns the local path of a run, after fetching its logs and checkpoint list.
 
-    `warn` is told if this host has a later checkpoint than the run's bucket has.
+    `warn` is called with a message if this host has a later checkpoint than the run's
+    bucket has.
     """
     path = to_run_path(name)
     find_home(path).refresh()
@@ -59,8 +60,8 @@ def open_root(
     Raises:
         SetupError: If the bucket cannot be read, or the files exceed the cache.
     """
-    # The call also prepares for copies of buckets, since the files may include a run
-    # that `pretrained` names.
+    # `to_run_path` is called for a URL too, because it enables local copies of runs in
+    # buckets. The scheme needs those if its `pretrained` setting names such a run.
     path = to_run_path(name)
     if (location := parse_url(name)) is None:
         return path
@@ -72,8 +73,8 @@ def open_root(
 def read_configs_from(root: str) -> AbstractContextManager[None]:
     """Returns a context in which a `pretrained` model's config is found in `root`.
 
-    The checker of a scheme reads the model's sizes from that file. If `root` is a
-    bucket, only the config is downloaded.
+    Checking a scheme reads the model's sizes from that `config.json`. If `root` is a
+    bucket, only that file is downloaded, not the weights.
     """
 
     def locate(folder: str) -> Path:

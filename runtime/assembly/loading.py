@@ -42,7 +42,11 @@ from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 
 def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
-    """Returns the rules by which a run that may be resumed reads its data."""
+    """Returns the rules for reading the data of the run in `run_dir`.
+
+    If an earlier release began that run, they say how that release read data. A new run
+    gets the current rules.
+    """
     if run_dir is None:
         return CURRENT
     peers.run_on_first(find_home(run_dir).refresh)
@@ -52,8 +56,9 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
 def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
     """Returns the scheme as the release that began the run understood it.
 
-    Earlier releases built some pretrained models differently, and gave `inputs = []`
-    another meaning. The run's checkpoints fit only that understanding.
+    Earlier releases built some pretrained models differently. They also read a table's
+    `inputs = []` as all columns, whereas it now means none in learning by sums. The
+    run's checkpoints fit only the model and the columns that it began with.
     """
     if options.rules.misreads_configs and scheme.train.pretrained:
         from diamond.runtime.hub.pretrained.start import keep_format_1_model
@@ -101,8 +106,9 @@ def load_data(
 ) -> tuple[Dataset, Template]:
     """Opens the scheme's data unless `data` overrides it, on all processes together.
 
-    The result is the dataset with flat batches, and the template that restores the
-    structure of the user's own batches.
+    A user's dataset may yield nested batches, such as tuples of dicts. The first result
+    is the dataset with *flat* batches, each a single dict of named arrays. The second
+    is a template from which the nested structure is restored.
     """
     if scheme.data is None and data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
@@ -148,19 +154,22 @@ def load_data(
                 f"the data has `sites={len(flat.counts)}`, but the scheme has "
                 f"{count_sites(scheme)}: match the outermost axis with `replicas`"
             )
-        # The partition came from Python, so the checker has not seen it. The scheme is
-        # checked again with a stand-in, since strategies such as `coded` do not allow a
-        # partition.
+        # The user has divided the data among sites in Python, so the scheme was checked
+        # without a `partition`. Some settings forbid one, such as `redundancy = coded`,
+        # under which several replicas must read the same examples. So the scheme is
+        # checked again, with a made-up `data` block that has a partition.
         term: Any = make_term(lambda: data, PluginData)
         verify_scheme(replace(scheme, data=term(partition=Even())))
     return flat, template
 
 
 def _omit_replaced_parts(scheme: Scheme, parts: UserParts) -> Scheme:
-    """Removes from the scheme what would shape the data for a replaced model.
+    """Keeps the data from being prepared for a model that the user has replaced.
 
-    Chats are packed, and labels shifted, for the built-in model and loss. A model or a
-    loss that the user passes from Python may not expect that.
+    For the scheme's own model and loss, several chats are packed into one sequence, and
+    labels in token arrays are shifted by one position. A model or a loss that the user
+    passes from Python may not expect that. The reader of arrays shifts labels only if
+    it sees a language model in the scheme, so removing the model turns the shift off.
     """
     match scheme.data, scheme.model:
         case Chats() as chats, _ if parts.model is not None:

@@ -38,7 +38,7 @@ def open_sums(
     options: ReadOptions,
     policies: Sequence[Policy],
 ) -> Session:
-    """Returns the session of a model that learns by sums, within any policies."""
+    """Returns the session of a model that learns by sums, limited by any policies."""
     from diamond.runtime.policy.enforcement import limit_passes
     from diamond.runtime.sums.method import open_session
 
@@ -49,7 +49,11 @@ def open_sums(
 
 
 def name_user_sums(scheme: Scheme, algorithm: Any) -> Scheme:
-    """Returns the scheme with a model `sums` that stands for the user's algorithm."""
+    """Returns the scheme with the user's own algorithm of sums as its model.
+
+    A scheme can only name a model, so the algorithm is registered as a plugin with the
+    name `sums`.
+    """
 
     def sums(columns: Any) -> Any:
         return algorithm
@@ -71,8 +75,9 @@ def open_batches(
     """Returns the dataset from which the steps of a run take their batches.
 
     That is the session's data, or under `privacy` secret random samples of it. A run
-    without `privacy` is checked too, since a policy or the directory of a private run
-    may forbid its steps. `privacy/budget.py` explains the arguments and errors.
+    without `privacy` is checked too, since a policy may demand privacy, or the run
+    directory may belong to a private run. `open_batches` in `privacy/budget.py`
+    explains the arguments and errors.
     """
     if not (policies or _concerns_privacy(session.scheme, run)):
         return session.data

@@ -1,7 +1,7 @@
 """Builds a scheme's *task*: its model, loss and optimizer as pure functions.
 
-The core builds tasks from Flax modules. A PyTorch module, or a folder that `diamondc
-import` has written, first becomes such a module, and pretrained weights are loaded into
+A task is built from a Flax module. A PyTorch module, or a folder that `diamondc import`
+has written, is first converted to a Flax module, and pretrained weights are loaded into
 the finished task. `runtime/hub/` does both, and is imported only for a scheme that
 needs it.
 """
@@ -23,7 +23,7 @@ from diamond.runtime.tasks.user_code.user_parts import UserParts
 
 
 class Examples(NamedTuple):
-    """What is known of the batches of a task. See `UserParts.make_task`."""
+    """What is known of a task's batches, as the arguments of `UserParts.make_task`."""
 
     data: Dataset | None
     shapes: BatchShapes
@@ -50,11 +50,13 @@ class BuiltTask(NamedTuple):
 
 
 def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
-    """Returns `parts` with the scheme's imported model, unless they have a model.
+    """Returns the user's `parts` with the scheme's imported model added.
+
+    A model that the user has passed from Python takes precedence.
 
     Raises:
         DataError: If a file of the model's folder is missing, unsafe or corrupt.
-        InvalidSchemeError: If `train` has groups that the model cannot start with.
+        InvalidSchemeError: If the model cannot be initialized as `train.groups` asks.
     """
     if get_folder(scheme.model) is None:
         return parts
@@ -77,7 +79,8 @@ def build_task(
         scheme: The training configuration, with its lengths in steps.
         parts: The user's own parts, as `add_imported` returns them.
         examples: The batches that the task will get.
-        options: Where weights are read, and by which rules.
+        options: The directory from which pretrained weights are read, and the rules of
+            the release that began the run.
         has_own_data: Whether the batches are those of `diamond.dataset`, whose images
             need not have their channels last.
 
@@ -86,7 +89,8 @@ def build_task(
     """
     parts = parts.with_plugins(scheme)
     model: Any = parts.model
-    # A part can come from PyTorch only if the user's program has imported it.
+    # A part can come from PyTorch only if the user's program has imported `torch`. An
+    # imported model is recognized by its attribute `graph_model`.
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
         return BuiltTask(parts.make_task(scheme, *examples), parts)

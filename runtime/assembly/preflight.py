@@ -32,9 +32,10 @@ from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-# This many batches of a Python function are read, which reveals one that pads each
-# batch to its own longest example.
+# If a Python function makes the batches, this many are read in advance. That reveals
+# batches of varying shapes, as when each is padded to its own longest example.
 NUM_TRIED_BATCHES = 3
+# A warning is given if the loss ignores every target in this many first batches.
 MAX_IGNORED_BATCHES = 100
 # Diamond reports these metrics itself, so it knows which direction is better.
 _KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
@@ -43,7 +44,8 @@ _KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
 def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
     """Makes the checks that every run begins with.
 
-    They only trace the model, and send nothing to other processes or sites.
+    The checks only trace the model without running it, and send nothing to other
+    processes or sites.
 
     Args:
         session: What is to be trained. The session of a coordinator, which has no data,
@@ -54,7 +56,8 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
 
     Raises:
         InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
-        DataError: If the first batches vary, or no held-out target counts.
+        DataError: If the first batches differ in shape, or the loss ignores every
+        held-out target.
     """
     train, data, task = session.scheme.train, session.data, session.task
     populations = [each for _, each in iter_strategies(session.scheme, Population)]
@@ -84,10 +87,11 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
     """Compares the sites' tables, to find columns in other codes or units.
 
-    A run that already has a checkpoint is only warned, so that it can still be resumed.
+    If the run already has a checkpoint, a difference is only a warning, so that the run
+    can still be resumed.
 
     Raises:
-        DataError: If a column seems to mean other things at different sites.
+        DataError: If a column seems to mean different things at different sites.
     """
     scans = session.data.fingerprint.scans
     if len(scans) < 2 or not isinstance(session.scheme.data, Table):
@@ -103,7 +107,7 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
 
 
 def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -> None:
-    """Raises if the first batches vary, or the held-out data cannot be evaluated."""
+    """Raises if the first batches differ in shape, or an evaluation would fail."""
     shapes = data.example_shapes()
     if isinstance(data, FunctionDataset) and data.num_examples is None:
         for step in range(1, min(num_steps, NUM_TRIED_BATCHES)):
@@ -126,8 +130,8 @@ def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -
 
 def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     """Evaluates the initial model, which runs the user's metrics on real outputs."""
-    # A population of models may have no best member yet, since a metric can be NaN
-    # before training.
+    # Evaluating a population picks its best member, which fails if every member's
+    # metric is NaN. That can happen before training, so it is no error here.
     with contextlib.suppress(NonFiniteError):
         engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
 
@@ -141,7 +145,8 @@ def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
                 f"`{name}` has no effect, because no data is held out: set `held_out`, "
                 f"or remove `{name}`"
             )
-    # A process with only its own site's files cannot read a whole batch.
+    # A process with only its own site's files cannot read a whole batch, so it skips
+    # the check for ignored targets.
     can_read = not isinstance(data, SiteDataset) or data.has_all_sites
     ignore = train.loss.ignore if isinstance(train.loss, CrossEntropy) else None
     if ignore is not None and can_read and "y" in data.example_shapes():
@@ -185,7 +190,8 @@ def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
 def describe_directions(train: Train) -> Iterator[str]:
     """Yields a note for each metric of the user's that is taken as higher-is-better.
 
-    Without a `better` setting, the direction is guessed from the metric's name.
+    Unless `keep` or `stop` says with `better` which direction is good, that is guessed
+    from the metric's name. The note lets the user see a wrong guess.
     """
     for rule in (train.keep, train.stop):
         if rule is None or rule.better or rule.metric.endswith(_KNOWN_METRICS):

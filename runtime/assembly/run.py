@@ -65,19 +65,21 @@ def run_session(
         may_resize: Whether to accept a checkpoint with a different replica count.
         may_change: Whether to accept a checkpoint with different settings.
         log: Optional callback `(metrics, step)`, called on rank 0 only.
-        policies: Limits on a federated site's traffic to enforce besides the scheme's
-            own, keyed by the file that records their usage. See `DailyLimit`.
+        policies: Limits on a site's traffic to enforce besides the scheme's own. Each
+            is keyed by its *ledger*, the file that records how many bytes have been
+            sent under it.
         profile: Whether to write JAX's trace of a few steps to the run directory.
-        pauses: See `TrainingSchedule`.
-        ledger_dir: The directory of the file that records the usage of the scheme's
-            policy, if several runs share it. The default is `out`.
+        pauses: A function that is asked after each step whether to save and stop, as
+            when a sweep turns to another trial.
+        ledger_dir: The directory for the ledger of the scheme's own policy, if several
+            runs share that ledger. The default is `out`.
 
     Returns:
         The result of training, with `student` set if an ensemble was distilled.
 
     Raises:
-        Failure: If the directory is unusable, the run would violate a policy, or as
-            documented for `loop.train`.
+        Failure: If the directory is unusable, the run would violate a policy, or the
+        training loop fails.
     """
     scheme, peers = session.scheme, session.peers
     assert session.engine is not None
@@ -89,8 +91,9 @@ def run_session(
     if may_resize:
         check_partition(scheme)
     if peers.num_processes > 1:
-        # All processes must build the program together. It is built here, because only
-        # those with a policy would otherwise build it in the check below.
+        # All processes must build the program together, so it is built here. Otherwise,
+        # only the processes with a policy would build it in the check below, and the
+        # others would not take part.
         _ = session.program
     policies, limits, min_loss_steps = policies or {}, list[Any](), 1
     with fail_together(peers):
@@ -100,16 +103,16 @@ def run_session(
             policies, limits, min_loss_steps = limit_run(
                 session, ledger_dir or out, policies
             )
-        # A policy counts bytes from the plan, so the compiled program is checked
-        # against the plan. A run that adapts how often its replicas synchronize is
-        # checked too, so that no period that it may choose leads to an unchecked
-        # program.
+        # A policy counts the bytes that the exchange plan lists, so the compiled
+        # program is checked to send no more than that. A run that adapts its period is
+        # checked too, so that the program is verified for every period that it may
+        # choose.
         if session.engine == "mesh" and (policies or find_adaptive_period(scheme)):
             with progress.show_activity("compiling"):
                 session.certify()
     # The model is evaluated before the first step only if it is pretrained, since
-    # random weights score at chance. A policy rules that out, as it has not counted
-    # this evaluation.
+    # random weights score at chance. Under a policy it is not, since the evaluation
+    # would send data that the policy has not counted.
     shows_start = session.task.load_weights is not None and pauses is None
     if shows_start:
         wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
@@ -123,8 +126,8 @@ def run_session(
         counts_epochs=session.counts_epochs,
         profiles=profile,
         shows_start=shows_start,
-        # A policy rules out pauses, each of which would send the model at a step that
-        # it has not counted.
+        # A run under a policy never pauses. A pause saves the model, which sends bytes
+        # that the policy has not counted.
         pauses=None if policies else pauses,
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)

@@ -82,12 +82,13 @@ def open_session(
         force_virtual: Whether to force virtual CPU devices, to compile without running.
         peers: The connected process group.
         overlap: Whether collectives whose results are applied with a delay run
-            concurrently with later steps. None enables this for multi-process runs if
-            possible.
+            concurrently with later steps. None enables this for a run of several
+            processes, if that is possible.
         user_parts: A user-defined model, loss or optimizer that overrides the scheme's.
         user_data: A dataset that overrides the scheme's, or None.
         note: Receives messages about slow preparation, such as converting data files.
-        run_dir: The run that may be resumed, whose format decides how data is read.
+        run_dir: The run directory. If an earlier release began a run in it, the data is
+            read as that release read it.
         policies: Limits on the local sites' data, besides the scheme's own.
         descriptions: The sites' own descriptions of their tables, if they have any.
         rules: The rules by which an earlier release read data. If given, they replace
@@ -131,15 +132,16 @@ def open_session(
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
-        # The settings are compared before the devices are set up, where a mismatch
-        # would fail obscurely.
+        # The processes compare their settings now. During the setup of the devices, a
+        # mismatch would cause an error that does not name its cause.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
         scheme = replace(scheme, hardware=share_links(peers, scheme.hardware))
         if not regime.is_on_host:
             placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 
-    # The backend must be initialized before building the model creates any array.
+    # Creating an array fixes JAX's devices, so they are set up before the model is
+    # built.
     prepare_devices = functools.partial(
         devices.prepare_devices,
         count_mesh_devices(scheme) if engine == "mesh" else 1,
@@ -153,9 +155,10 @@ def open_session(
     except SetupError:
         if overlap or not has_twins:
             raise
-        # Overlap needs a *twin* of each device, on which collectives run beside the
-        # steps. The user's XLA_FLAGS may allow too few devices for that. Overlap was
-        # only a default, so the run does without it.
+        # Overlap needs a *twin* of each device, a second virtual device on which
+        # collectives run beside the steps. The user's XLA_FLAGS may allow too few
+        # devices for that. The user has not asked for overlap here, so the run does
+        # without it.
         has_twins = False
         prepare_devices()
 
@@ -195,14 +198,16 @@ def _open_gradients(
 ) -> Session:
     """Returns the session of a model that learns by gradients.
 
-    If the scheme distills an ensemble, the session also holds that of the student.
+    If the scheme distills an ensemble into one model, the student, the result also
+    holds a session for training the student.
     """
     student = None
     if scheme.distill is not None:
         _check_distillation(parts.with_plugins(scheme))
         student_scheme = student_of(scheme)
         student = Session(student_scheme, data, make_task(student_scheme, data), peers)
-    # A process that holds only its own site's data cannot read a full sample batch.
+    # A process that holds only its own site's data cannot read a whole batch, so its
+    # task is built from the shapes alone.
     has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
     read_batch = (lambda: data.batch_at(0)) if has_all_data else None
     shapes = data.example_shapes()

@@ -1,9 +1,10 @@
 """Finds the `Source` of each kind of data, which has the functions that open it.
 
-Tables have their own `Source`, and all other kinds share `EXAMPLES`. To add a kind of
-data, write its reader and give it a row in `data/open.py`, or a branch here if it
-belongs to an application. It then works at federated sites too, unless they have to
-agree on more than their tokenizer and their classes, as they do for tables.
+Tables have their own `Source`, and all other kinds share the one named `EXAMPLES`. To
+add a kind of data, write its reader and give it a row in `data/open.py`. If the reader
+lies in a folder that `data/` must not import, such as `hub/`, give it a branch in
+`_read` instead. The new kind then works at federated sites too, provided that they need
+to agree on nothing but their tokenizer and their classes.
 """
 
 from typing import Any
@@ -45,9 +46,10 @@ def find_source(config: Data) -> Source:
 
 
 def find_scan_format(config: Data | None) -> ScanFormat:
-    """Returns the functions that check and compare the scans of such data.
+    """Returns the functions that check and compare the sites' scans of such data.
 
-    Unlike `find_source`, this works without optional libraries such as pyarrow.
+    A *scan* is the summary of its data that a site sends to the others. Unlike
+    `find_source`, this works without optional libraries such as pyarrow.
     """
     if not isinstance(config, Table):
         return encodings.ENCODINGS
@@ -57,7 +59,11 @@ def find_scan_format(config: Data | None) -> ScanFormat:
 
 
 def _read(config: Any, options: ReadOptions) -> Dataset:
-    """Reads any data but a table. Under a partition, the result has numbered rows."""
+    """Reads any data but a table.
+
+    If there is a partition, the data is converted to rows, which can be divided among
+    the sites.
+    """
     if isinstance(config, Chats):
         with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
             from diamond.runtime.hub.chats.dataset import open_chats
@@ -75,7 +81,7 @@ def _read(config: Any, options: ReadOptions) -> Dataset:
 
 
 def _deal(data: Dataset, options: ReadOptions, num_sites: int) -> Dataset:
-    """Deals the examples to the sites, if the options have a partition."""
+    """Divides the examples among the sites, if the options have a partition."""
     if options.partition is None:
         return data
     sites = partition_dataset(to_rows(data), options.partition, num_sites)

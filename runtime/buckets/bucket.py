@@ -1,8 +1,9 @@
 """Lists, reads, writes and deletes the objects below one prefix of a bucket.
 
-Every write is one conditional request. Nothing is uploaded in parts, since obstore, the
-library that makes the requests, can put no condition on that, and the parts of a killed
-writer would stay and cost money.
+Every write is one conditional request, which the store refuses unless the object has
+the expected version. Multipart uploads are not used, for two reasons. obstore, the
+library that makes the requests, can put no condition on them, and the parts that a
+killed writer has uploaded would stay and cost money.
 """
 
 import contextlib
@@ -24,13 +25,16 @@ from diamond.runtime.storage.bucket_paths import PIECE_BYTES, is_plain_name
 from diamond.runtime.system.background import map_in_background
 
 NUM_THREADS = 8
-QUICK_SECONDS = 20  # A request that carries little may take this long.
-SLOW_BYTES_PER_SECOND = 110_000  # A link of 1 Mbit/s carries this much besides headers.
+# This is the time limit of a request with little data.
+QUICK_SECONDS = 20
+# Time limits assume this rate, which a link of 1 Mbit/s carries besides headers.
+SLOW_BYTES_PER_SECOND = 110_000
 # After timeouts, a request's time limit grows by at most this factor.
 MAX_SLOWDOWN = 16
 LOOKUP_SECONDS = 5.0  # Two searches for new credentials are at least this far apart.
 MAX_DELETIONS = 1000  # S3 takes so many names in one request.
-Version = dict[str, str | None]  # S3 compares `e_tag`, and Google `version`.
+# S3 identifies an object's version by the field `e_tag`, and Google by `version`.
+Version = dict[str, str | None]
 T = TypeVar("T")
 
 
@@ -49,14 +53,15 @@ class Bucket:
 
     Attributes:
         url: The prefix as the user writes it.
-        endpoint: The address of the store, which no message may show.
+        endpoint: The address of the store. It is never put into a message.
     """
 
     def __init__(self, location: Path) -> None:
         self._protocol, self._name, *parts = location.parts
         self._prefix = "".join(f"{part}/" for part in parts)
         self.url = f"{self._protocol}://{self._name}/{self._prefix}".rstrip("/")
-        self._clients: dict[int, Any] = {}  # A client has a single time limit.
+        # A client has a single time limit, so there is one client for each limit.
+        self._clients: dict[int, Any] = {}
         self._lock, self._next_lookup, self._slowdown = threading.Lock(), 0.0, 1
         self.endpoint = clients.get_endpoint(self._connect(0))
 
@@ -80,7 +85,8 @@ class Bucket:
 
     def _to_entries(self, listing: list[Any], folders: set[str]) -> dict[str, Entry]:
         entries = {x["path"][len(self._prefix) :]: _to_entry(x) for x in listing}
-        # Consoles and mounts mark a folder with an empty object of its name.
+        # Web consoles and tools that mount a bucket mark a folder with an empty object
+        # of the folder's name. Such objects are left out.
         return {
             name: entry
             for name, entry in entries.items()
@@ -144,7 +150,8 @@ class Bucket:
             try:
                 self._request("cleaned up", lambda x: x.delete(paths))
             except MissingError:
-                # Google's client abandons the others at an object that is gone.
+                # Google's client gives up the rest of a batch at the first object that
+                # is missing, so each object is deleted by itself.
                 if len(batch) > 1:
                     map_in_background(lambda x: delete_batch([x]), batch, NUM_THREADS)
 
@@ -152,7 +159,7 @@ class Bucket:
             delete_batch(names[start : start + MAX_DELETIONS])
 
     def _request(self, verb: str, send: Callable[[Any], T], size: int = 0) -> T:
-        """Calls `send` with a client, and again if more time or new keys may help."""
+        """Calls `send` with a client, and retries if more time or a new login helps."""
         may_look_up = True
         while True:
             slowdown, client = self._slowdown, self._connect(size)
@@ -162,16 +169,21 @@ class Bucket:
             except Exception as error:  # obstore raises built-in errors and its own.
                 failure = explain_error(error, f"{self.url} cannot be {verb}")
             else:
-                # Once the link is fast again, a dead connection should show sooner.
+                # A large request has beaten the assumed rate, so the link is fast
+                # again. The time limits are reset, so that a dead connection is noticed
+                # sooner.
                 if (time.monotonic() - started) * SLOW_BYTES_PER_SECOND < size - 2**16:
                     self._slowdown = 1
                 return result
             if type(failure) is SlowError and size > 2**16 and slowdown < MAX_SLOWDOWN:
-                # The link may be slower still, or shared with other processes.
+                # The link may be slower than assumed, or shared with other processes,
+                # so the request is repeated with a longer time limit.
                 self._slowdown = 4 * slowdown
             elif type(failure) is StoreError and may_look_up:
-                # A login tool may have replaced the keys, which a client reads only
-                # once. Any refusal counts, since that of a HEAD gives no reason.
+                # A login tool may have replaced the credentials, which a client reads
+                # only once, so the clients are made anew. That is done after any
+                # refusal, since the answer to a HEAD request does not say why it
+                # failed.
                 may_look_up = False
                 if time.monotonic() >= self._next_lookup:
                     self._next_lookup = time.monotonic() + LOOKUP_SECONDS
@@ -182,8 +194,9 @@ class Bucket:
     def _connect(self, size: int) -> Any:
         """Returns a client whose time limit lets `size` bytes through a slow link.
 
-        The limit covers a whole request however well it goes, and all threads share
-        the link. Limits rise in large steps, so that there are few clients.
+        The limit applies to the whole request, even while data is flowing, and it
+        assumes that all threads share the link. Each limit needs a client of its own,
+        so limits rise by factors of four to keep the clients few.
         """
         seconds = QUICK_SECONDS
         while seconds * SLOW_BYTES_PER_SECOND < size * NUM_THREADS * self._slowdown:

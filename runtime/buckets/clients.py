@@ -1,8 +1,8 @@
 """Connects to S3 or Google Cloud Storage, with the settings of that cloud's own tools.
 
 The clients are those of the library obstore. For S3, botocore finds the credentials,
-the region and the endpoint, as Amazon's tools would. No error here repeats a library's
-text, which has the endpoint and may have the ID of a key.
+the region and the endpoint, as Amazon's tools would. No error here quotes a library's
+message, because that would reveal the endpoint and perhaps the ID of an access key.
 """
 
 import contextlib
@@ -22,8 +22,10 @@ from diamond.runtime.buckets.errors import NO_LOGIN_SERVICE
 from diamond.runtime.failures import SetupError, UnavailableError
 from diamond.runtime.system.extras import format_extra_command
 
-METADATA_SECONDS = 5  # botocore by itself gives a host's metadata service one second.
-# These are botocore's errors for a login service that is away or overloaded.
+# A cloud machine gets its credentials from a metadata service, which may take this long
+# to answer. botocore by itself would wait only one second.
+METADATA_SECONDS = 5
+# These are botocore's errors for a login service that is unreachable or overloaded.
 _LOGIN_OUTAGE = re.compile(
     r"^(\w+Connection|ConnectionClosed|\w+Timeout)Error|\((Throttling|IDPCommunication)"
     r"|HTTPStatusCode': (5|429)|attempting to retrieve container|200 response (5|429)"
@@ -41,7 +43,7 @@ def connect(protocol: str, bucket: str, timeout_seconds: int) -> Any:
 
     Raises:
         SetupError: If a library or the credentials are missing or malformed.
-        UnavailableError: If the service that gives out credentials is away.
+        UnavailableError: If the service that gives out credentials does not answer.
     """
     options = {"timeout": timedelta(seconds=timeout_seconds)}
     make_client, settings = _SERVICES[protocol]
@@ -54,7 +56,8 @@ def connect(protocol: str, bucket: str, timeout_seconds: int) -> Any:
         ) from None
     except SetupError:
         raise
-    except Exception as error:  # Neither library has one class for these.
+    # Neither obstore nor botocore has a common class for errors in the settings.
+    except Exception as error:
         _raise_if_login_is_away(error)
         raise SetupError(
             f"the settings for `{protocol}://` cannot be used "
@@ -69,11 +72,12 @@ def get_endpoint(client: Any) -> str:
 
 
 def read_clock(client: Any, timeout_seconds: int) -> float:
-    """Returns the time in the `Date` of an answer from the store.
+    """Returns the store's time, from the `Date` header of one of its answers.
 
-    obstore hides that header. This request is not signed, since a refusal has it too.
-    Without an answer, the result is this host's time, which can mislead only `diamondc
-    status`.
+    obstore hides that header, so a separate request is made. It needs no credentials,
+    since a refusal has the header too. Without an answer, the result is this host's
+    time. The time only decides whether a run is shown as alive, as by
+    `diamondc status`, so a wrong one harms no run.
     """
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
         context = ssl.create_default_context()
@@ -101,8 +105,9 @@ def _raise_if_login_is_away(error: Exception) -> None:
 def _ask_host_for_role(session: Any) -> Any:
     """Asks the host's metadata service again, and returns its credentials or None.
 
-    botocore finds none both on a host that has no role and when that service is slow.
-    Only the second is worth a restart.
+    A machine in Amazon's cloud gets credentials from that service if it has an IAM
+    role. botocore finds none both if there is no role and if the service is slow. Only
+    a slow service is worth a restart, so only that raises `UnavailableError`.
     """
     import botocore.session
     import botocore.utils
@@ -115,7 +120,8 @@ def _ask_host_for_role(session: Any) -> Any:
     connection = http.client.HTTPConnection(
         urllib.parse.urlsplit(url).netloc, timeout=1
     )
-    # Most hosts outside a cloud have no such service.
+    # Most hosts outside a cloud have no such service, so it counts as present only if
+    # its address is configured or it accepts a connection.
     is_there = bool(config[names[0]])
     with contextlib.closing(connection), contextlib.suppress(OSError):
         connection.connect()
@@ -126,7 +132,8 @@ def _ask_host_for_role(session: Any) -> Any:
             patient = botocore.session.Session()
             patient.set_config_variable("metadata_service_timeout", METADATA_SECONDS)
             patient.set_config_variable("metadata_service_num_attempts", 2)
-            # The status 200 comes with the name of a role, so the host has one.
+            # The status 200 means that the host has a role. If there are still no
+            # credentials, the service is failing, which is reported below.
             if (credentials := patient.get_credentials()) or status != 200:
                 return credentials
     if is_there:
@@ -135,7 +142,8 @@ def _ask_host_for_role(session: Any) -> Any:
 
 
 def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
-    # obstore by itself reads no profile, and ignores `AWS_EC2_METADATA_DISABLED`.
+    # botocore finds the credentials, because obstore by itself reads no profile in
+    # `~/.aws`, and ignores `AWS_EC2_METADATA_DISABLED`.
     import botocore.session
     from obstore.store import S3Store
 
@@ -161,14 +169,18 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
             "access_key_id": keys.access_key,
             "secret_access_key": keys.secret_key,
             "token": keys.token,
-            # botocore renews temporary keys ten minutes before they expire.
+            # botocore renews temporary keys ten minutes before they expire, so these
+            # are valid for at least nine. obstore asks again after that.
             "expires_at": datetime.now(UTC) + timedelta(minutes=9),
         }
 
     if credentials is not None:
-        read_credentials()  # A role or a login may fail only now.
+        # Some credentials are fetched only on first use, so a failed login is found
+        # here.
+        read_credentials()
     region = os.environ.get("AWS_REGION") or session.get_config_variable("region")
-    # Given keys, this client looks for none. It only resolves the endpoint.
+    # This botocore client only resolves the endpoint. Its empty keys keep it from
+    # searching for credentials again.
     try:
         place = session.create_client(
             "s3", region or "us-east-1", aws_access_key_id="", aws_secret_access_key=""
@@ -184,7 +196,8 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
     url = urllib.parse.urlsplit(place.endpoint_url.rstrip("/"))
     style = (place.config.s3 or {}).get("addressing_style")
     is_virtual = style == "virtual" or _is_set("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
-    # Some stores take the bucket only in the host's name, where obstore expects it.
+    # Some stores need the bucket's name as part of the hostname. obstore does not add
+    # it there, so it is added here.
     if is_virtual and not url.netloc.startswith(f"{bucket}."):
         url = url._replace(netloc=f"{bucket}.{url.netloc}")
     return S3Store(

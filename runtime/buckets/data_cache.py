@@ -30,7 +30,8 @@ from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.system.background import map_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
-# Readers keep what they derive from the files in this folder; see `data/paths.py`.
+# Readers of data keep converted files in this folder of a root (`data/paths.py`). Those
+# are not in the bucket, but must not be deleted as outdated.
 _CONVERTED = ".diamond/"
 # These are the roots that this process uses. Each has a shared `flock` until the
 # process ends, which keeps other processes from deleting its files.
@@ -100,7 +101,8 @@ def _list_matches(
 ) -> dict[str, Entry]:
     """Returns the objects that a glob matches, listing no folder that it cannot match.
 
-    `folder` has already matched as many parts of the glob as it has itself.
+    In a recursive call, `folder` is a path that matches the first parts of the glob,
+    and the search continues below it.
     """
     parts = list(PurePosixPath(folder).parts)
     rest = list(pattern.parts[len(parts) :])
@@ -137,8 +139,9 @@ def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:
 def _to_mtime(entry: Entry) -> int:
     """Returns the time of modification to give an object's copy, in nanoseconds.
 
-    The readers' caches recognize a file by its size and time. So the fraction of a
-    second is derived from the object's version, and differs between versions.
+    Readers of data notice a changed file by its size and time, but the store's times
+    may have only whole seconds. So the fraction of a second is derived from the
+    object's version, which tells apart two versions from the same second.
     """
     tag = str(entry.version["e_tag"]).strip('"')
     return int(entry.modified) * 10**9 + zlib.crc32(tag.encode()) % 10**9
@@ -154,7 +157,11 @@ def _list_files(directory: Path) -> list[Path]:
 
 
 def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
-    """Deletes files that no process needs, from the root that was used longest ago."""
+    """Makes room for `num_bytes` in the cache, and marks the root `top` as in use.
+
+    Files that no process needs are deleted, beginning with the root that was used
+    longest ago.
+    """
     text, limit = os.environ.get(LIMIT_VARIABLE, DEFAULT_GIB), math.nan
     with contextlib.suppress(ValueError):
         limit = float(text) * 2**30

@@ -1,11 +1,12 @@
 """Tells a temporary error of an object store from a lasting one, and explains it.
 
-A scheduler restarts a run that exits with 69, so only the errors that Amazon's list of
-error codes and Google's retry strategy call transient get that code: the statuses 408,
-429 and 5xx, timeouts, and broken connections. Any other error needs a person.
+The exit code 69 tells a scheduler that restarting the run may help. So only the errors
+that Amazon and Google document as transient get that code: the HTTP statuses 408, 429
+and 5xx, timeouts, and broken connections. Any other error needs a person to mend it.
 
-obstore gives most errors the same class, so they are recognized by their text. That
-text is never shown, because it has the endpoint and may have the ID of a key.
+obstore, the library that makes the requests, gives most errors the same class, so they
+are recognized by their text. That text is never shown, because it would reveal the
+store's address and perhaps the ID of an access key.
 """
 
 import re
@@ -18,7 +19,7 @@ class StoreError(SetupError):
 
 
 class AwayError(StoreError, UnavailableError):
-    """The store has not answered, or is overloaded. A write may have happened."""
+    """The store has not answered, or is overloaded. A write may still have worked."""
 
 
 class SlowError(AwayError):
@@ -53,7 +54,9 @@ _NO_TOKEN = (
     "`gcloud auth application-default login`"
 )
 _NO_ANSWER = "the store does not answer; check the network and the endpoint"
-# A `DeleteObjects` succeeds as a request, and then gives `(code: ...)` for each object.
+# An error's code has one of two forms. It is normally in the XML of the answer. S3's
+# `DeleteObjects` succeeds as a request, and then gives `(code: ...)` for each object
+# that it could not delete.
 _CODE = r"(?:<Code>|\(code: )"
 _BUSY = (
     rf"status code: (5(?!01)|408|429)|{_CODE}(InternalError|SlowDown|ServiceUnavailable"
@@ -82,8 +85,9 @@ _REASONS = (
         StoreError,
         "no connection can be agreed on; check the endpoint's protocol and port",
     ),
-    # Google's client finally asks this address for credentials. A host outside Google's
-    # cloud cannot connect to it.
+    # Google's client asks this address, a cloud machine's metadata service, when it has
+    # found no other credentials. A host outside Google's cloud cannot connect to it, so
+    # this error means that credentials are missing.
     (r"169\.254\.169\.254/computeMetadata.*Error\(\s*Connect", StoreError, _NO_TOKEN),
     (
         f"token (request|response).*({_BUSY}|HTTP error)|provider: UnavailableError",

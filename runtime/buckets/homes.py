@@ -1,9 +1,10 @@
 """Keeps a run in a bucket, through a copy on the local disk that follows the bucket.
 
 A run in a bucket is an ordinary run directory on the disk of each process that uses it.
-That copy starts with the logs and manifests, gets a checkpoint's shards when they are
-read, and is deleted when the process ends, unless it has a checkpoint that the bucket
-lacks. `publisher.py` sends what is written to it.
+A checkpoint consists of *shards*, the files with its arrays, and a *manifest* that
+lists them. The copy starts with the logs and manifests, and gets a checkpoint's shards
+when they are read. It is deleted when the process ends, unless it has a checkpoint that
+the bucket lacks. `publisher.py` uploads what is written to the copy.
 """
 
 import contextlib
@@ -60,7 +61,9 @@ from diamond.runtime.storage.run_layout import (
 from diamond.runtime.system.background import map_in_background
 from diamond.runtime.system.notes import NoteFn
 
-_EARLY_FILES = {CRASH_FILE, EVENTS_FILE}  # A supervisor may write them first.
+# A process that supervises the run may write these files before the run has written
+# any, so a folder with only these may still become a run.
+_EARLY_FILES = {CRASH_FILE, EVENTS_FILE}
 # These are the files at the top of a run. Any others there are the user's.
 _OWN_FILE = re.compile(
     r"(crash|inputs|masks|presence|privacy|run|sent|site)\.json"
@@ -69,7 +72,7 @@ _OWN_FILE = re.compile(
 
 
 class BucketCopy(Disk):
-    """The home of a run in a bucket, whose local copy is `folder`."""
+    """Keeps a run in a bucket, with `folder` as its local copy."""
 
     is_shared = False
     way_to_space = "it passes through this host: set XDG_CACHE_HOME to a larger disk"
@@ -87,21 +90,25 @@ class BucketCopy(Disk):
 
     def refresh(self) -> None:
         """Makes the copy equal to the bucket, except for shards."""
-        # While the run trains, here or in a parent, its copy is ahead of the bucket.
+        # While this process or its parent trains the run, the copy is newer than the
+        # bucket and must not be overwritten.
         if self._publisher or self._owner != unsent.name_owner(os.getpid()):
             return
         self._bucket = Bucket(self._location)  # The environment may have changed.
         with wrap_os_errors(f"{find_copies()} cannot be written"):
             self._mirror()
-            # A fresh lock file tells `find_owner` that the run is alive.
+            # Commands learn from a recently written lock file that a run is alive. So
+            # the copy gets one if the lease in the bucket is still being renewed.
             if owner := find_live_owner(self._bucket):
                 files.write_atomic(self._folder, RUN_LOCK, json.dumps(owner).encode())
 
     def _mirror(self) -> None:
-        # A run that ended here may have failed to set its unsent checkpoints aside.
+        # An earlier run in this process may have left checkpoints in the copy that were
+        # never uploaded. They are moved to safety before the copy is overwritten.
         unsent.set_aside(self._folder)
         for _ in range(NUM_TRIES - 1):
-            # A live run may change an object after it was listed.
+            # A live run may change an object between its listing and its download, in
+            # which case the download starts again.
             with contextlib.suppress(ConflictError, MissingError):
                 self._fetch_index()
                 return
@@ -111,7 +118,8 @@ class BucketCopy(Disk):
         """Downloads the changed logs and manifests, and deletes stale files."""
         bucket, folder, fetched = self._bucket, self._folder, self._fetched
         index = _list_index(bucket)
-        # The pieces of a log are joined on the disk, so they are fetched together.
+        # A log is stored in pieces, which are joined into one file on the disk. So if
+        # one piece has changed, all pieces of that log are fetched again.
         changed = {
             to_log_name(x) for x in index | fetched if index.get(x) != fetched.get(x)
         }
@@ -157,7 +165,9 @@ class BucketCopy(Disk):
         with wrap_os_errors(f"{find_copies()} cannot be written"):
             map_in_background(download, missing, NUM_THREADS)
         if not all((checkpoint / name).exists() for name in missing):
-            self.refresh()  # A step that a live run has deleted is not corrupt.
+            # A live run may have deleted this checkpoint. Refreshing removes its
+            # manifest from the copy too, so that it is not reported as corrupt.
+            self.refresh()
 
     def list_shards(self, checkpoint: Path) -> list[str]:
         """Returns the shards that the bucket has of a checkpoint."""
@@ -184,8 +194,8 @@ class BucketCopy(Disk):
             def start_from_bucket() -> Uploader:
                 with fail_together(peers), wrap_os_errors(unwritable):
                     self._mirror()
-                    # This fails if this host's endpoint is another store than that of
-                    # rank 0.
+                    # This fails if this host is configured for another store than
+                    # process 0 is, since the lease is not found there.
                     lease.confirm()
                     return Uploader(folder, self._fetched, self._bucket, lease, note)
 
@@ -203,7 +213,8 @@ class BucketCopy(Disk):
             stack.callback(self._release, note)
             try:
                 yield
-                peers.all_gather("done")  # Rank 0 has now written its last record.
+                # After this barrier, process 0 has written its last log record.
+                peers.all_gather("done")
             except Exception as error:
                 # The uploads need all processes, so they cannot be finished if one is
                 # lost.
@@ -238,7 +249,8 @@ class BucketCopy(Disk):
 
     def check_held(self) -> None:
         """Raises `LeaseLostError` if another run has taken over the bucket."""
-        # The news comes in a file, since the publisher may be in a parent process.
+        # The loss is read from a file, since the publisher that notices it may be in a
+        # parent process.
         with contextlib.suppress(FileNotFoundError):
             raise LeaseLostError((self._folder / LOST_FILE).read_text())
 
@@ -251,8 +263,9 @@ def find_copy(location: Path) -> Path:
 def _list_index(bucket: Bucket, run: str = "") -> dict[str, Entry]:
     """Returns the objects that commands read of a run, besides shards.
 
-    Only Diamond's own folders are listed. The user's may be large, or have a name that
-    ends a listing. `run` is empty, or a student's folder with a slash.
+    Only Diamond's own folders are listed. A folder of the user's may be large, or have
+    a name on which a listing fails. `run` is empty for the run itself. For the student
+    model of a distillation, it is the student's folder, with a final slash.
     """
     entries, folders = bucket.list_folder(run)
     if not run and RUN_INFO_FILE not in entries:

@@ -4,7 +4,7 @@ That right is a *lease*: the object `run.lock`, which is changed only by writes 
 store refuses unless the object still has the expected version. The owner rewrites it
 every few seconds. Another process takes it over once it has watched it stay the same
 for `LEASE_SECONDS`, so no two clocks are compared. The old owner may only have been
-frozen, and wake up later. `Lease.write` explains why it can then do no harm.
+frozen, and wake up later. `Lease.write` explains why it then overwrites nothing.
 """
 
 import contextlib
@@ -31,16 +31,27 @@ from diamond.runtime.storage.lock import LEASE_SECONDS, RUN_LOCK, make_in_use_er
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.system.background import run_in_background
 
-RENEW_SECONDS = 5.0  # Google allows one write a second to an object.
+# The owner rewrites the lease this often. Google allows only one write a second to an
+# object.
+RENEW_SECONDS = 5.0
 NUM_TRIES = 8
 
 
 class LeaseLostError(RunError):
-    """The run may write no more: another has taken over, or its copy is gone."""
+    """The run must stop writing to its bucket.
+
+    Either another run has taken over the lease, or someone has deleted this run's local
+    copy. In the second case, further uploads would treat the missing checkpoints as
+    deleted, and remove them from the bucket too.
+    """
 
 
 class Lease:
-    """Lets any rank write to a bucket for as long as `run.lock` names `writer`."""
+    """Lets a run write to a bucket for as long as `run.lock` names `writer`.
+
+    `writer` is an ID that all processes of the run share, so each of them may write,
+    although only process 0 renews the lease.
+    """
 
     def __init__(self, bucket: Bucket, writer: str) -> None:
         self._bucket, self.writer = bucket, writer
@@ -58,11 +69,17 @@ class Lease:
     def write(self, name: str, data: bytes, replaces: Version | None = None) -> Version:
         """Creates or replaces an object, but never one that a successor has written.
 
-        It replaces only a version that it wrote itself, given as `replaces`, or that it
-        saw before it confirmed the lease. That holds however long it is frozen.
+        A write is conditional on the object's version. That is either `replaces`, which
+        this run wrote itself, or a version that this run read before it last confirmed
+        the lease. Both date from before any takeover. If a successor has written the
+        object since, the store therefore refuses the write, and the next confirmation
+        raises `LeaseLostError`. That holds however long this process is frozen in
+        between.
         """
         for _ in range(NUM_TRIES - 1):
-            # obstore does not repeat a conditional write that was cut off.
+            # obstore, the library that makes the requests, does not repeat a
+            # conditional write that was cut off, so this loop does. The write may have
+            # succeeded all the same, so the object's version is read again first.
             with contextlib.suppress(ConflictError, AwayError):
                 return self._bucket.write(name, data, replaces)
             entry = self._bucket.find(name)
@@ -71,7 +88,13 @@ class Lease:
         return self._bucket.write(name, data, replaces)
 
     def delete(self, names: list[str]) -> None:
-        """Deletes objects that were listed earlier. obstore has no condition for it."""
+        """Deletes objects, after confirming that this run still has the lease.
+
+        obstore cannot make a deletion conditional on a version, so a process that
+        freezes after the confirmation could still delete after a takeover. Callers
+        therefore pass only names that they chose before this call, which leaves out
+        whatever a successor creates under a new name.
+        """
         if names:
             self.confirm()
             self._bucket.delete(names)
@@ -91,13 +114,16 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
     owner["boot"] = _read_boot_id()
 
     def write(replaces: Version | None) -> None:
-        # S3's version is a digest of the contents, so they have to change.
+        # S3's version is a digest of the contents. A random nonce makes each renewal a
+        # new version, by which others see that the owner is alive.
         record = owner | {"writer": writer, "nonce": os.urandom(8).hex()}
         bucket.write(RUN_LOCK, json.dumps(record).encode(), replaces)
 
     def renew() -> None:
         while not finished.wait(RENEW_SECONDS):
-            with contextlib.suppress(SetupError):  # A login may fail for a while.
+            # A renewal may fail for a while, as in an outage of the login service, and
+            # is then tried again.
+            with contextlib.suppress(SetupError):
                 write(lease.confirm())
         bucket.write(RUN_LOCK, b"", lease.confirm())
 
@@ -120,7 +146,8 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         for wrong_version in (None, made_up):
             if _try_write(functools.partial(write, wrong_version)):
                 raise SetupError(f"{bucket.url} cannot be used: {NO_CONDITIONS}")
-        # There is no such object, but the request shows whether deleting is allowed.
+        # No such object exists. The request only reveals now, and not hours into the
+        # run, if the credentials do not allow deleting.
         bucket.delete([f".{writer}"])
         yield writer
     finally:
@@ -154,7 +181,9 @@ def _try_write(write: Callable[[], None]) -> bool:
 def _wait_until_free(bucket: Bucket) -> Version | None:
     """Returns the version of a lease that has no living owner, or None if absent."""
     owner, version, _ = _read_lease(bucket)
-    # Clones of a virtual machine share their name, but not their processes.
+    # If the owner was a process of this host and has exited, there is no need to wait.
+    # Clones of a virtual machine share their hostname but not their processes, so the
+    # host is also identified by its boot ID.
     is_here = owner.get("boot") == _read_boot_id()
     has_exited = is_here and files.has_exited(str(owner.get("writer")))
     if not owner or has_exited:
@@ -177,7 +206,7 @@ def _read_boot_id() -> str:
 
 
 def _read_lease(bucket: Bucket) -> tuple[dict[str, Any], Version | None, float]:
-    """Returns the owner's record or `{}`, the version, and the store's time of it."""
+    """Returns the owner's record or `{}`, the lease's version, and its write time."""
     try:
         data, entry = bucket.read(RUN_LOCK)
     except MissingError:

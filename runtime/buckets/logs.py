@@ -1,10 +1,10 @@
 """Sends a bucket only the new part of a log, in the pieces of `storage/log_pieces.py`.
 
-An object in a bucket cannot grow, so a log is stored as a chain of pieces, each named
-after the bytes before it. Writing one piece again cuts off the old pieces after it,
-because their names no longer fit. So a single request merges small pieces, or rewinds
-the log of a resumed run, and a kill at any moment leaves either the old log or the new
-one.
+An object in a bucket cannot grow, so a log is stored as a chain of pieces. Each piece
+is named after the length and the checksum of all bytes before it. Replacing one piece
+thus cuts off the old pieces after it, because their names no longer fit. So a single
+request can merge small pieces, or shorten the log of a run that resumes from an earlier
+step. A kill at any moment leaves either the old log or the new one.
 """
 
 import os
@@ -18,8 +18,9 @@ from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 from diamond.runtime.storage.log_pieces import name_piece
 
 LOG = re.compile(r"(student-\d+/)?[^/]+\.jsonl")
-# A piece is merged with those after it once they are this many times as long. A byte is
-# then sent again only when its piece grows ninefold, which ends at `PIECE_BYTES`.
+# A piece is merged with those after it once they are together this many times as long
+# as it is. A byte is thus sent again only when its piece grows ninefold, and no more
+# once the piece has reached the largest size, `PIECE_BYTES`.
 MERGE_RATIO = 8
 
 
@@ -75,10 +76,12 @@ class LogSender:
                     kept = kept[:i]
                     break
             new = list(_cut_pieces(file, kept, status.st_size))
-            # A write that fails may still have happened, so these count as unknown.
+            # A write that fails may still have happened. So the old and the new pieces
+            # count as leftovers, to be deleted later, until all writes have succeeded.
             self._leftovers.update(map(self._name, self._pieces[len(kept) :] + new))
             self._pieces, self._inode = kept, status.st_ino
-            # The first of them makes the others part of the chain, so it goes last.
+            # Writing the first new piece links the others into the chain, so it is
+            # written last.
             for piece in reversed(new):
                 file.seek(piece.start)
                 write(self._name(piece), file.read(piece.end - piece.start))
@@ -96,8 +99,9 @@ class LogSender:
         def is_intact(piece: Piece) -> bool:
             return _read_piece(file, piece.start, piece.end, piece.crc_before) == piece
 
-        # A run that rewinds its log replaces the file. Otherwise the last piece tells
-        # enough, which spares reading a long log for every checkpoint.
+        # A run that shortens its log replaces the file, which changes its inode. With
+        # the same inode, the log has only grown, so checking the last piece is enough.
+        # That spares reading a long log for every checkpoint.
         if inode == self._inode and all(map(is_intact, self._pieces[-1:])):
             return self._pieces
         changed = (i for i, piece in enumerate(self._pieces) if not is_intact(piece))
@@ -107,7 +111,8 @@ class LogSender:
 def _cut_pieces(file: BinaryIO, kept: list[Piece], size: int) -> Iterator[Piece]:
     """Yields the pieces that follow `kept` in a log of `size` bytes."""
     _, end, _, crc = kept[-1] if kept else (0, 0, 0, 0)
-    for start in range(end, max(size, 1), PIECE_BYTES):  # An empty log has one too.
+    # An empty log is stored as one empty piece.
+    for start in range(end, max(size, 1), PIECE_BYTES):
         piece = _read_piece(file, start, min(start + PIECE_BYTES, size), crc)
         crc = piece.crc_after
         yield piece

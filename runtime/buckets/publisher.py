@@ -1,10 +1,11 @@
 """Uploads a run's local copy in the background, so that training never waits for it.
 
-Each process has a thread, and the threads go through rounds together. A round takes the
-checkpoints that are on the disks at that moment, so a store that is slow or away misses
-some steps and then gets the latest. It writes in this order:
+Each process has an upload thread, and the threads go through *rounds* of uploads
+together. These are unrelated to the rounds of training. A round takes the checkpoints
+that are on the disks at that moment, so a store that is slow or unreachable misses some
+checkpoints and then gets the latest. A round writes in this order:
 
-1. the logs and other files, which then cover the checkpoints;
+1. the logs and other files, so that no checkpoint is newer than the logs;
 2. for each checkpoint, newest first, every process's shards, and last the manifest;
 3. the deletion of old checkpoints, manifest first;
 4. when the run ends, each log as a single object.
@@ -46,12 +47,15 @@ ROUND_SECONDS = 1.0
 LOG_SECONDS = 10.0  # Between two checkpoints, the logs are sent this often.
 # A run that has ended waits this long for a store that cannot be reached.
 PATIENCE_SECONDS = 600.0
-SILENT_SECONDS = 3.0  # A run that waits longer for its last upload says so.
+# If the last upload takes longer than this, the user is told what the run waits for.
+SILENT_SECONDS = 3.0
 # This file tells all processes that save to this copy to stop, and why.
 LOST_FILE = ".lease-lost"
-# Only these files are deleted from the bucket when the copy lacks them. Diamond deletes
-# no others, so their absence would be an accident.
+# Among the files outside checkpoints, only those of an imported model are deleted from
+# the bucket when the copy lacks them. Diamond deletes no others, so their absence would
+# be an accident.
 _REPLACEABLE = re.compile(r"(student-\d+/)?imported/.*")
+# These files have checksums of the training data.
 _CHECKSUMS = re.compile(r"(student-\d+/)?blocks/.*")
 SMALL_BYTES = 2**16  # Checksums up to this size go with every checkpoint.
 _FAILURES = (AwayError, StoreError, LeaseLostError)  # The gravest comes last.
@@ -63,8 +67,9 @@ class Publisher:
     Args:
         folder: This process's copy of the run.
         uploader: The object that writes to the bucket.
-        peers: A channel of its own to the other processes' publishers.
-        note: A function that is told when the store fails, and when it works again.
+        peers: A channel to the other processes' publishers, which training does not
+            use.
+        note: Receives a message when the store fails, and when it works again.
     """
 
     def __init__(
@@ -89,7 +94,7 @@ class Publisher:
         self._thread = run_in_background(self._run)
 
     def wait(self) -> None:
-        """Blocks until the bucket has the checkpoints that all ranks have saved."""
+        """Blocks until the bucket has the checkpoints that all processes have saved."""
         wanted = self._num_begun + 1
         while self._last_complete < wanted and not self._thread.done():
             if self._count_failing_seconds() > PATIENCE_SECONDS:
@@ -102,12 +107,13 @@ class Publisher:
             self._thread.result()
 
     def close(self) -> None:
-        """Sends everything and ends all ranks' threads, or raises what prevents it."""
+        """Sends everything and ends all processes' threads, or raises if it cannot."""
         self._is_closing = True
         self._wake.set()
         url, due = self._bucket.url, time.monotonic() + SILENT_SECONDS
         way_out = "if you stop now, the same command sends it later from this host"
-        # A store that has stalled fails only after minutes, which looks like a hang.
+        # A store that has stalled fails only after minutes. The wait would look like a
+        # hang, so a note explains it.
         while self._failing_since is None and not self._thread.done():
             if time.monotonic() >= due:
                 self._note(f"sending the rest of the run to {url}; {way_out}")
@@ -138,7 +144,9 @@ class Publisher:
             try:
                 is_complete = self._publish(is_closing)
             except LeaseLostError as error:
-                if self._uploader.is_cancelled:  # The copy may have been set aside.
+                # The copy may have been moved away after the cancellation, which is no
+                # error.
+                if self._uploader.is_cancelled:
                     return
                 self._mark_lost(str(error))
                 self._note(as_warning(error))
@@ -169,7 +177,10 @@ class Publisher:
                 return files.write_atomic(self._folder, LOST_FILE, reason.encode())
 
     def _publish(self, is_closing: bool) -> bool:
-        """Does one round, and returns whether the bucket has all of rank 0's steps."""
+        """Does one round of uploads.
+
+        The result says whether the bucket now has every checkpoint that process 0 has.
+        """
         pins = self._folder / PINS_FOLDER
         with contextlib.ExitStack() as stack:
             stack.callback(shutil.rmtree, pins, ignore_errors=True)
@@ -178,7 +189,8 @@ class Publisher:
                 own = self._pin_checkpoints(pins)
             by_rank = self._peers.all_gather([own, self._sent_checkpoints])
             wanted, sent = by_rank[0]
-            # Ranks see a save end at different moments.
+            # The processes finish a save at different moments, so a checkpoint is sent
+            # only once all of them have it.
             ready = [
                 x for x in wanted if all(r.get(x) == wanted[x] for r, _ in by_rank)
             ]
@@ -225,7 +237,7 @@ class Publisher:
 
     @contextlib.contextmanager
     def _together(self) -> Iterator[None]:
-        """Waits for all ranks after the block, and raises on all if one has failed."""
+        """Waits for all processes after the block, and raises on all if one failed."""
         failure = None
         try:
             yield
@@ -243,19 +255,28 @@ class Publisher:
             raise _FAILURES[kind](message)
 
     def _check_copy(self) -> None:
-        """Keeps a cleared cache from looking like a run that has deleted its files."""
+        """Raises `LeaseLostError` if the copy was deleted, as with a cleared cache.
+
+        Otherwise, the missing files would be deleted from the bucket too.
+        """
         is_there = (self._folder / RUN_INFO_FILE).exists()
         if not self._folder.exists() or (
             RUN_INFO_FILE in self._sent_files and not is_there
         ):
-            self._lease.confirm()  # A successor on this host takes the copy away too.
+            # A run that takes over on this host also removes the copy. The lease is
+            # checked first, so that the error names the right cause.
+            self._lease.confirm()
             raise LeaseLostError(
                 f"this host's copy of {self._bucket.url} was deleted from its cache, "
                 "so the run saves nothing more; the same command resumes it"
             )
 
     def _pin_checkpoints(self, pins: Path) -> dict[str, str]:
-        """Lists the checkpoints, and links new ones so that they outlive rotation."""
+        """Lists the checkpoints, and hard-links the unsent ones into the folder `pins`.
+
+        The links keep their files during the upload, even if training deletes the
+        checkpoints to make room for newer ones.
+        """
         while True:
             digests, failure = list_checkpoints(self._folder), None
             for name, digest in digests.items():
@@ -266,7 +287,8 @@ class Publisher:
                         shutil.copytree(source, pins / name, copy_function=os.link)
                     except OSError as error:
                         failure = error
-            # A deletion begins with the manifest, so then no file has been missed.
+            # Deleting a checkpoint begins with its manifest. If the same manifests are
+            # still there, no file was deleted while the links were made.
             if list_checkpoints(self._folder) == digests:
                 if failure:
                     raise failure
@@ -275,10 +297,12 @@ class Publisher:
     def _send_files(self, is_closing: bool) -> None:
         """Sends the logs and the other files that have changed."""
         stamps, sent = list_files(self._folder, self._peers.rank), self._sent_files
-        self._check_copy()  # It may have gone since the round began.
+        # The copy may have been deleted since the round began.
+        self._check_copy()
         changed = {name: x for name, x in stamps.items() if x != sent.get(name)}
-        # The checksums of a terabyte of data take 64 MiB, and change all over. They
-        # wait until as many bytes of checkpoints were due, so they never cost more.
+        # The checksums of a terabyte of data take 64 MiB, and change throughout their
+        # files. They are held back until as many bytes of checkpoints have been queued
+        # since they were last sent, so they at most double the traffic.
         checksums = list(filter(_CHECKSUMS.fullmatch, changed))
         size = sum(changed[name][0] for name in checksums)
         if size > max(SMALL_BYTES, self._shard_bytes) and not is_closing:

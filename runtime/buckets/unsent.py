@@ -3,12 +3,13 @@
 A run in a bucket trains in a copy on the local disk. If it is killed, or gives up on
 its store, that copy may have checkpoints that the bucket lacks. A record in each copy
 says which ones the bucket has, so that any command can tell without a request. A copy
-that has others moves to
+with checkpoints that the bucket lacks is *set aside*, which moves it to
 
     ~/.cache/diamondc/unsent/OWNER/s3/BUCKET/PREFIX
 
 where the next run on that URL finds it. That run uploads it and resumes from it. If the
-bucket has moved on, or another process's share is missing, it only names the folder.
+bucket has changed meanwhile, or the shards of another process are missing, the run
+leaves the copy alone and prints a warning with its path.
 """
 
 import atexit
@@ -39,12 +40,12 @@ from diamond.runtime.storage.run_layout import RUN_INFO_FILE, SENT_RECORD_FILE
 from diamond.runtime.system.background import run_in_background
 from diamond.runtime.system.notes import as_warning
 
-# A copy has this folder and its record beside the run's files. A name with a leading
-# dot is never sent.
+# A copy has this folder beside the run's files, for hard links to the checkpoints that
+# are being uploaded. A name with a leading dot is never sent.
 PINS_FOLDER = ".pins"
 # Hosts that share a home directory cannot see each other's processes. So a process
-# touches its folder of copies regularly, and another host takes an untouched folder for
-# abandoned.
+# touches its folder of copies every `TOUCH_SECONDS`, and another host takes a folder
+# for abandoned once it has been untouched for `ABANDONED_SECONDS`.
 TOUCH_SECONDS, ABANDONED_SECONDS = 60.0, 3600.0
 _OTHER_STORE = "it was saved for another endpoint"
 _DELETED = "the bucket has changed since: the run was deleted there"
@@ -55,14 +56,18 @@ class Record(NamedTuple):
 
     Attributes:
         store: A digest of the endpoint, since two stores may have the same URL.
-        writer: The holder of the lease, which is the same for all ranks of one start.
-        rank: The rank of the process that holds the copy.
+        writer: The ID under which the run holds the lease. All its processes share it,
+            and each *start* of the run, first or resumed, has a new one.
+        rank: The index of the process that holds the copy.
         num_processes: The number of copies that together have all shards.
         sent: The digests of the manifests in the bucket, by checkpoint.
-        attempted: The names and digests of manifests whose upload has begun since. The
-            bucket may have one although the answer was lost.
-        mirrored: The size and time of each other file as it came from the bucket.
-        is_outdated: Whether the user has deleted the run from the bucket since.
+        attempted: The names and manifest digests of the checkpoints whose upload has
+            begun since `sent` was last complete. The bucket may have such a checkpoint
+            even if the store's answer was lost.
+        mirrored: The size and time of each file outside the checkpoints, as it was
+            downloaded from the bucket.
+        is_outdated: Whether the user has deleted the run from the bucket since the copy
+            was made.
     """
 
     store: str = ""
@@ -97,7 +102,10 @@ def _find_unsent() -> Path:
 
 
 def set_aside(folder: Path) -> Path | None:
-    """Moves a copy that is ahead of its bucket to safety, and returns its new place."""
+    """Moves a copy with unsent checkpoints to safety, and returns its new place.
+
+    For any other copy, the result is None.
+    """
     record = _read_record(folder)
     if record is None or list_checkpoints(folder).items() <= record.sent.items():
         return None
@@ -110,7 +118,10 @@ def set_aside(folder: Path) -> Path | None:
 
 
 def describe_unsent(folder: Path) -> list[str]:
-    """Warns of each copy on this host with a later step than `folder`, its bucket's."""
+    """Returns a warning for each copy on this host that is newer than the bucket.
+
+    `folder` is an up-to-date copy of the bucket, with which the others are compared.
+    """
     _, *location = folder.relative_to(find_copies()).parts
     latest = max(list_checkpoints(folder), default="")
     paths = (x.joinpath(*location) for x in sorted(_find_unsent().glob("*")))
@@ -123,10 +134,14 @@ def describe_unsent(folder: Path) -> list[str]:
 
 
 def _delete_copies(directory: Path) -> None:
-    """Deletes a process's copies, unless one that is ahead cannot be set aside."""
+    """Deletes a process's copies, after setting aside those with unsent checkpoints.
+
+    If setting one aside fails, nothing is deleted.
+    """
     with contextlib.suppress(OSError):
         for path in sorted(directory.rglob(RUN_INFO_FILE), key=lambda x: len(x.parts)):
-            # A student's folder has no record, and moves with its teacher's.
+            # The student of a distillation has a folder inside its teacher's run. That
+            # folder has no record, and moves with the teacher's.
             is_student = path.parent.name.startswith("student-")
             if not is_student or (path.parent / SENT_RECORD_FILE).exists():
                 set_aside(path.parent)
@@ -154,7 +169,8 @@ def name_owner(pid: int) -> str:
 
     @atexit.register
     def delete_own_copies() -> None:
-        if os.getpid() == pid:  # A forked child inherits this function.
+        # A forked child inherits this handler, and must not delete its parent's copies.
+        if os.getpid() == pid:
             _delete_copies(directory)
 
     run_in_background(keep_touching)
@@ -162,7 +178,11 @@ def name_owner(pid: int) -> str:
 
 
 class _Copy(NamedTuple):
-    """A copy that was set aside, and the rank of this run that looks after it."""
+    """A copy that was set aside.
+
+    `saved` has the manifest digests of its checkpoints. `keeper` is the index of the
+    current run's process that uploads or deletes it.
+    """
 
     path: Path
     record: Record
@@ -177,13 +197,15 @@ def send_unsent(
     note: Callable[[str], None],
     is_new: bool,
 ) -> bool:
-    """Uploads what an earlier start has left on the hosts. All ranks call it.
+    """Uploads the checkpoints that earlier starts of this run have left unsent.
+
+    All processes must call this together.
 
     Args:
         folder: This process's copy, which is equal to the bucket.
         uploader: The object that writes to the bucket, whose lease this run has.
-        peers: The processes of this run. Their number may differ from the earlier one.
-        note: A function that is told of each copy that is used or left.
+        peers: The processes of this run. An earlier start may have had more or fewer.
+        note: Receives a message for each copy that is uploaded or left unused.
         is_new: Whether the prefix was empty, as after the user has deleted the run.
 
     Returns:
@@ -209,7 +231,9 @@ def send_unsent(
                 with contextlib.suppress(OSError):
                     os.removedirs(copy.path.parent)
                 continue
-            if reason == _DELETED:  # The next start will find the prefix in use again.
+            # This run is about to fill the bucket again, which hides the deletion from
+            # later starts. So the copy is marked as outdated now.
+            if reason == _DELETED:
                 write_record(copy.path, copy.record._replace(is_outdated=True))
             warning = as_warning(
                 f"{copy.path} has {max(copy.saved)}, which never reached "
@@ -243,11 +267,12 @@ def _find_obstacle(
 
 
 def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
-    """Returns each unsent copy of this run that any rank can see."""
+    """Returns each unsent copy of this run that any of its processes can see."""
     _, *location = folder.relative_to(find_copies()).parts
     store = name_store(bucket)
     with fail_together(peers):
-        # This run has the lease, so the earlier writers are over on whichever host.
+        # This run has the lease, so every earlier start has ended, on whichever host it
+        # ran. Its copies can thus be set aside or deleted.
         for path in (x.joinpath(*location) for x in find_copies().glob("*-*-*")):
             record = _read_record(path)
             with contextlib.suppress(FileNotFoundError):  # Another rank was faster.
@@ -266,7 +291,9 @@ def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
     copies: dict[str, _Copy] = {}
     for rank, rows in enumerate(gather_results(peers, describe)):
         for path, fields, saved in rows:
-            owner = Path(path).parts[-len(location) - 1]  # Mount points may differ.
+            # Hosts may mount a shared folder at different paths, so a copy is
+            # identified by the name of its owner's folder.
+            owner = Path(path).parts[-len(location) - 1]
             copies.setdefault(owner, _Copy(Path(path), Record(*fields), saved, rank))
     return list(copies.values())
 
@@ -277,7 +304,8 @@ def _send_copies(
     """Sends the new checkpoints that all copies of a start have, if there are any."""
     saved = group[0].saved
     whole = {x for x in saved if all(y.saved.get(x) == saved[x] for y in group)}
-    # Of a checkpoint that came from the bucket, a copy may have only the manifest.
+    # Of a checkpoint that came from the bucket, a copy may have only the manifest, so
+    # such a checkpoint is never sent back.
     sent = {*in_bucket.items(), *group[0].record.sent.items()}
     new = order_checkpoints(x for x in whole if (x, saved[x]) not in sent)
     if not new:
@@ -285,7 +313,8 @@ def _send_copies(
     own = [copy for copy in group if copy.keeper == peers.rank]
     with fail_together(peers):
         for copy in own:
-            # The bucket's version of a file that was only downloaded may be newer.
+            # A file that is unchanged since its download is not sent, since the bucket
+            # may have a newer version by now.
             stamps = list_files(copy.path, copy.record.rank).items()
             old = copy.record.mirrored
             names = [x for x, (*stamp, _) in stamps if stamp != old.get(x)]
@@ -298,6 +327,8 @@ def _send_copies(
             if group[0] in own:
                 uploader.commit(group[0].path, name)
     with fail_together(peers):
-        if peers.rank == 0:  # The earlier start may have rolled back past some steps.
+        # The earlier start may have gone back to an older checkpoint and deleted later
+        # ones, which are then deleted from the bucket too.
+        if peers.rank == 0:
             uploader.delete_checkpoints(whole, {x for y in group for x in y.saved})
     return True

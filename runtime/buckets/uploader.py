@@ -1,7 +1,7 @@
 """Sends the files, logs and checkpoints of a local copy, and deletes old checkpoints.
 
-Its callers choose the order. `publisher.py` does so for a run that trains, and
-`unsent.py` for the copy of one that was killed.
+Its callers choose in which order these are sent. `publisher.py` does so for a run that
+trains, and `unsent.py` for the copy of one that was killed.
 """
 
 import contextlib
@@ -35,10 +35,10 @@ class Uploader:
 
     Args:
         folder: This process's copy, which must now be equal to the bucket.
-        index: The objects from which that copy was made.
+        index: The bucket's objects from which that copy was made, by name.
         bucket: The bucket to which the run belongs.
         lease: The right to write there.
-        note: A function that is told of an old checkpoint that cannot be deleted.
+        note: Receives a warning if an old checkpoint cannot be deleted.
 
     Attributes:
         is_cancelled: Once set, nothing more is written.
@@ -70,7 +70,8 @@ class Uploader:
                 log = self._logs.setdefault(name, LogSender(folder, name, {}))
                 log.send(folder, self._replace, self._delete)
                 return
-            # A run rewrites some files at each save, whether they have changed or not.
+            # A run rewrites some files at each save, whether they have changed or not,
+            # so a file is sent only if its digest is new.
             data = (folder / name).read_bytes()
             digest = hashlib.sha256(data).digest()
             if self._digests.pop(name, None) != digest:
@@ -84,7 +85,7 @@ class Uploader:
         map_in_background(send, [x for x in names if x != RUN_INFO_FILE], NUM_THREADS)
 
     def merge_logs(self, folder: Path) -> None:
-        """Makes each log a single object if it fits one, for other tools to read."""
+        """Merges each log that is small enough into one object, for other tools."""
         for name, log in self._logs.items():
             if (folder / name).exists():
                 log.send(folder, self._replace, self._delete, merges_all=True)
@@ -97,7 +98,11 @@ class Uploader:
         )
 
     def commit(self, folder: Path, checkpoint: str) -> None:
-        """Writes a manifest, once no shard of an interrupted attempt is beside it."""
+        """Uploads a checkpoint's manifest, the list of files that marks it complete.
+
+        Shards that an interrupted upload has left, and that the manifest does not list,
+        are deleted first.
+        """
         manifest = f"{checkpoint}/{MANIFEST_FILE}"
         data = (folder / manifest).read_bytes()
         shards = {f"{checkpoint}/{x['path']}" for x in json.loads(data)["files"]}
@@ -107,9 +112,10 @@ class Uploader:
         self._write(manifest, data)
 
     def delete_checkpoints(self, known: Iterable[str], kept: set[str]) -> None:
-        """Deletes all but `kept` from the folders that have the checkpoints `known`.
+        """Deletes the bucket's checkpoints, except for those in `kept`.
 
-        Only the manifest and the shards go. Other files there are the user's.
+        Only the folders that hold one of the checkpoints `known` are searched. Only
+        manifests and shards are deleted, since any other files there are the user's.
         """
         manifests: list[str] = []
         shards: list[str] = []
@@ -120,8 +126,8 @@ class Uploader:
                     continue
                 if self.bucket.find(f"{name}/{MANIFEST_FILE}"):
                     manifests.append(f"{name}/{MANIFEST_FILE}")
-                # A run that has taken over may be writing a later step, so its shards
-                # are left alone.
+                # Shards of a step after the newest kept one are left alone, since a run
+                # that has taken over the lease may be writing them.
                 if name < newest and name not in self._undeletable:
                     try:
                         shards += self.bucket.list_all(f"{name}/state")
@@ -164,16 +170,18 @@ def list_checkpoints(folder: Path) -> dict[str, str]:
 
 
 def order_checkpoints(names: Iterable[str]) -> list[str]:
-    """Puts frozen weights before the steps that need them, and the newest step first.
+    """Sorts checkpoints for upload, with the newest step before older ones.
 
-    A scheduler's grace period may leave time for only one step.
+    A scheduler that stops the run may leave time to upload only one step. Frozen
+    weights are saved once, apart from the steps, and come first since each step needs
+    them.
     """
     newest_first = sorted(names, reverse=True)
     return sorted(newest_first, key=lambda x: (Path(x).parent, "frozen-" not in x))
 
 
 def list_files(folder: Path, rank: int) -> dict[str, Stamp]:
-    """Returns the files that a rank sends besides its checkpoints."""
+    """Returns the files outside checkpoints that the process `rank` uploads."""
     stamps = {}
     for name in list_below(folder, folder):
         is_own = rank == 0 or _OF_ANY_RANK.fullmatch(name)
@@ -185,7 +193,10 @@ def list_files(folder: Path, rank: int) -> dict[str, Stamp]:
 
 
 def list_below(root: Path, directory: Path) -> list[str]:
-    """Returns the files below a directory that may be changing, relative to `root`."""
+    """Returns the files below a directory, as paths relative to `root`.
+
+    It is no error if files are added or deleted meanwhile.
+    """
     return [
         Path(parent, name).relative_to(root).as_posix()
         for parent, _, names in os.walk(directory)

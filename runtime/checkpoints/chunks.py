@@ -5,8 +5,9 @@ chooses only chunks whose sides divide the array's sides, so an array with a pri
 number of rows would be stored row by row. Zarr, the format below Orbax, does not need
 that: the last chunk along a dim may be partly empty.
 
-Only along a dim that is sharded must a chunk's side divide the shard's. Otherwise, two
-processes would each write their part of one chunk, and one part would be lost.
+The exception is a dim along which the array is sharded. There, a chunk's side must
+divide the shard's side. Otherwise, two processes would each write their part of one
+chunk, and one part would be lost.
 """
 
 import itertools
@@ -20,7 +21,7 @@ _choose_as_orbax = subchunking.choose_chunk_shape
 
 
 def install() -> None:
-    """Has Orbax use `choose_chunk_shape` from now on, for which it has no option."""
+    """Patches Orbax to use `choose_chunk_shape`, since it has no option for that."""
     # Orbax chooses shapes later, in a background thread, so the patch must stay in
     # place.
     subchunking.choose_chunk_shape = choose_chunk_shape
@@ -31,8 +32,8 @@ def choose_chunk_shape(
 ) -> Shape:
     """Returns the shape that stores a shard in the fewest chunks of up to `max_bytes`.
 
-    A chunk exceeds `max_bytes` only if the sharded dims have no divisors that give a
-    chunk near that size.
+    Along a sharded dim, only divisors of the shard's side are possible. If none of them
+    gives a chunk near `max_bytes`, the chunk may be larger than that.
 
     Args:
         shape: The shape of the whole array.
@@ -64,7 +65,8 @@ def choose_chunk_shape(
     def find_cost(chunk: Shape) -> float:
         """Returns the number of chunks, with a penalty if they are too large.
 
-        A chunk of twice the target size costs as much as one of a quarter of it.
+        The penalty makes chunks of twice `max_bytes` as costly as chunks of a quarter
+        of `max_bytes`.
         """
         count = math.prod(math.ceil(a / b) for a, b in zip(shard, chunk, strict=True))
         excess = math.prod(chunk) / max_size
@@ -74,8 +76,8 @@ def choose_chunk_shape(
         [1] if part == whole else _list_divisors(part)
         for whole, part in zip(shape, shard, strict=True)
     )
-    # Among shapes of equal cost, the first has the fewest rows, and so is the most
-    # contiguous in memory.
+    # Among shapes of equal cost, `min` takes the first. That has the fewest rows, and
+    # so is the most contiguous in memory.
     return min(map(fill, itertools.product(*choices)), key=find_cost)
 
 

@@ -1,8 +1,8 @@
 """Lets a regression resume from a checkpoint of format 2, which lacks some parameters.
 
-From format 3 on, a regression also stores results such as its coefficients' covariance.
-When an older checkpoint is loaded, those start at zero, which the regression reads as
-unknown.
+A run directory's *format* is the version of its layout. From format 3 on, a
+regression's parameters include results such as its coefficients' covariance. When an
+older checkpoint is loaded, those start at zero, which the regression reads as unknown.
 """
 
 from typing import Any
@@ -20,8 +20,9 @@ _MARKS = {"params/diamond_totals", "params/spread", "params/errors", "params/des
 def make_gained(saved: Manifest, abstract: Any) -> leaves.Arrays:
     """Returns zeros for each parameter of `abstract` that an old regression lacks.
 
-    `abstract` has the shapes of the state to restore. For any other checkpoint, the
-    result is empty.
+    `abstract` has the shapes of the state to restore, and `saved` describes the
+    checkpoint. The result is empty unless that is a regression's, of format 2 or
+    earlier.
     """
     names = {leaf.name for leaf in saved.leaves}
     if saved.format > 2 or not names.issuperset(_MARKS):

@@ -21,7 +21,8 @@ def wrap_io_errors(
     """Re-raises file system and Orbax errors as `cls("<message>: <reason>")`.
 
     Only exceptions of the types in `catching` are converted. Out-of-memory errors and
-    `Failure`s pass through, and errors caused by a lost peer are reported as such.
+    `Failure`s pass through. An error that is caused by the loss of another process is
+    reported as that loss.
     """
 
     def drop_record(record: logging.LogRecord) -> bool:

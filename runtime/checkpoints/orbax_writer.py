@@ -20,8 +20,8 @@ from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 
-# Orbax's default of 20 minutes would also end a slow write that is going well. No
-# timeout is needed to detect a lost process, whose heartbeat stops.
+# The timeout is a week, since Orbax's default of 20 minutes would end a slow write that
+# is going well. A lost process is detected without it, because its heartbeat stops.
 _TIMEOUT_SECONDS = 7 * 24 * 3600
 
 
@@ -30,8 +30,8 @@ def start_write(
 ) -> Callable[[], None]:
     """Starts to write `arrays` to a new directory, and returns a function that waits.
 
-    This function communicates between processes, so it must be called from the thread
-    that runs the training steps.
+    This function communicates between processes, in the same order on each. So it must
+    be called from the thread that runs the training steps.
 
     Args:
         path: The directory, whose parent must exist.
@@ -47,11 +47,13 @@ def start_write(
     context.asynchronous.timeout_secs = _TIMEOUT_SECONDS
     context.memory.write_concurrent_bytes = max_bytes
     if jax.process_count() == 1:
-        # Orbax writes a slice of a replicated array from each device, compiling a
-        # program per shape and device. That only pays off for large arrays.
+        # Orbax has each device write one slice of a replicated array, and compiles a
+        # program for each shape and device to cut it out. That pays off only for large
+        # arrays, so small ones are written whole.
         context.array.saving.min_slice_bytes_for_replica_parallel = 2**20
     if max_bytes is not None or is_offloaded:
-        # Each such slice is a copy in a device's memory, and all exist at once.
+        # Each slice of a replicated array is a copy in a device's memory, and all exist
+        # at once. So no slices are made when memory is short.
         context.array.saving.use_replica_parallel = False
     if not is_shared:
         _configure_for_upload(context)
@@ -84,7 +86,9 @@ def _allow_other_paths() -> Iterator[None]:
 def _configure_for_upload(context: Any) -> None:
     """Has each process write small files of its own shards, which need no merging."""
     context.multiprocessing.primary_host = jax.process_index()
-    # A process would take another's signal to mean that its own directory exists.
+    # Orbax can create a directory in the background, and signal that to all processes.
+    # Here each has its own directory, which may not exist yet when another's signal
+    # comes, so that is turned off.
     context.asynchronous.create_directories_asynchronously = False
     saving = context.array.saving
     saving.use_ocdbt, saving.array_metadata_store = False, None
@@ -92,14 +96,20 @@ def _configure_for_upload(context: Any) -> None:
 
 
 def _adapt_tensorstore(directory: Path) -> None:
-    """Turns off locks or syncs that the file system lacks, in Orbax's TensorStore."""
+    """Turns off file locks or syncs if the file system lacks them.
+
+    They are settings of TensorStore, the library with which Orbax writes arrays.
+    """
     settings: dict[str, Any] = {}
-    # If the probe cannot be created, the save fails too, and reports why.
+    # A temporary file tests the file system. If it cannot be created, the save fails
+    # too, and reports why.
     with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
         if not files.try_flock(file.fileno()):
             settings["file_io_locking"] = {"mode": "lockfile"}
         if not manifest.fsync_directory(directory):
-            settings["file_io_sync"] = False  # `record_files` syncs what can be synced.
+            # `record_files` later syncs the checkpoint as far as the file system
+            # allows.
+            settings["file_io_sync"] = False
     if settings:
         # Orbax has no options for these, so change the defaults that each save copies.
         from orbax.checkpoint._src.serialization import tensorstore_utils

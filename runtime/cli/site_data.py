@@ -39,7 +39,8 @@ def _load(
             f"`run` takes a file for each site, as in `site{SITE}.diamond`, and other "
             "commands take one site's"
         )
-    load(file.replace(SITE, "0"))  # A mistake shows before anything else is done.
+    # The first file is read now, so that a mistake in it is reported before any work.
+    load(file.replace(SITE, "0"))
     return lambda site: load(file.replace(SITE, str(site)))
 
 

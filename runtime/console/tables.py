@@ -28,7 +28,8 @@ def wrap_lines(lines: Iterable[str]) -> list[str]:
 def fit_table(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
     """Formats a header and rows as one table, or splits its columns over several.
 
-    Each part repeats the first column, or numbers the rows if that is wide.
+    Each part repeats the first column, which has the rows' names. If those are long, a
+    column of row numbers is added and repeated instead.
 
     Example:
         >>> fit_table([["", "a", "b"], ["x", "1", "2" * 97]])[:4]

@@ -1,11 +1,11 @@
 """Holds the rules by which a run from an earlier release keeps reading its data.
 
-A run's directory has a numbered *format*, which tells the release that began it. The
-run's weights fit the data as that release read it, even where it read wrongly. So a run
-keeps the rules of its first format, and warns where they misread something. `Rules`
-lists every difference, and a reader asks the field that concerns it. The functions
-below are the old readers themselves, and those for tables are in
-`tables/files/format_1.py`.
+A run's directory has a numbered *format*, which tells which release began it. The run's
+weights fit the data as that release read it, even where it read wrongly. So a run keeps
+the rules of the format in which it began, and warns where they misread something.
+`Rules` lists every difference from today's reading, and each reader of data checks the
+fields that concern it. The functions below are the old readers themselves, and those
+for tables are in `tables/files/format_1.py`.
 """
 
 import contextlib
@@ -40,18 +40,21 @@ class Rules(NamedTuple):
 
     Attributes:
         widens_integers: Booleans and narrow integers become 32-bit integers.
-        reads_raw_text: Every matching file is text as it is stored, even if it is
-            hidden or compressed, and a separator inside a file cuts attention.
-        reads_raw_images: Deep pixels are clipped at 255, transparency is ignored, and
-            folders such as `train`, `val` and `@eaDir` may be classes.
+        reads_raw_text: The bytes of every matching file count as text, even if the file
+            is hidden or compressed. A document separator that occurs inside a file also
+            keeps tokens from attending across it.
+        reads_raw_images: Pixels of more than 8 bits are clipped at 255, and
+            transparency is ignored. Any subfolder may be taken for a class, even
+            `train`, `val` or the thumbnail folder `@eaDir`.
         guesses_types: pyarrow guesses the type of each column in each file of a table,
             so `01` is 1, and a column without a name is an input.
         misreads_configs: The configuration of a pretrained model is interpreted as
             `restate_format_1` does it, and its files are not checked.
-        lacks_cohorts: In learning by sums, the values of a category sort as text, rows
-            without a category count as its first value, means ignore weights, and
-            `inputs = []` takes all columns.
-        keeps_rough_errors: A regression takes no further pass for its standard errors.
+        lacks_cohorts: In learning by sums, the values of a category sort as text, and
+            rows that lack a value count as having the first. The columns' means ignore
+            the rows' weights, and `inputs = []` takes all columns.
+        keeps_rough_errors: A regression stops as soon as its coefficients have
+            converged, without a further pass to make its standard errors as accurate.
     """
 
     widens_integers: bool = False
@@ -79,8 +82,8 @@ class Rules(NamedTuple):
     def unset_empty_inputs(self, config: T, model: object) -> T:
         """Makes a table's `inputs = []` mean all columns, where it has that meaning.
 
-        It has for gradient descent, and for old runs that learn by sums. In newer runs
-        that learn by sums, it means no columns.
+        It means all columns under gradient descent, and in runs of formats 1 and 2 that
+        learn by sums. In newer runs that learn by sums, it means no columns.
         """
         is_old = self.narrow(config).lacks_cohorts or find_regime(model).has_gradients
         if is_old and isinstance(config, Table) and config.inputs == ():

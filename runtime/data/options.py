@@ -26,16 +26,21 @@ class ReadOptions:
     """How data is to be read. Every reader takes these after its data's settings.
 
     Attributes:
-        root: The directory that must contain all files, and that has the cache.
+        root: The directory that must contain all data files. Converted files are cached
+            in it too.
         seed: Decides the order of the examples, but not which of them are held out.
         log: Receives notes for the user, such as of a slow conversion.
-        model: The scheme's model, which may set the length of a window of text.
+        model: The scheme's model, whose context length may set the length of the
+            examples that are cut from a text.
         loss: The training loss, which decides whether targets are classes.
-        pretrained: The pretrained model's directory, whose tokenizer chats may use.
+        pretrained: The pretrained model's directory, whose tokenizer `data chats` may
+            use.
         partition: How the examples are spread over sites, if they are.
-        is_private: Whether to refuse data in which a single example could decide how
-            all the others are read, which differential privacy cannot hide.
-        rules: The rules of the release under which the run began (`old_formats.py`).
+        is_private: Whether the run has differential privacy. Readers then refuse data
+            in which a single example could decide how all the others are read, since no
+            noise would hide that.
+        rules: How the release under which the run began read its data
+            (`old_formats.py`).
         framing: How an imported model needs its images resized and cropped. It replaces
             the `size` in the settings of images.
     """

@@ -13,20 +13,23 @@ for each block of values, by first adding up their largest magnitudes in it:
     s = t / L                       the common scale
     y = s sum_i round(v_i / s)      in b bits, with wrap-around
 
-For fp32, b = 32, L = 2^30, and t is rounded up to a power of two. `int8` has
+Here y is the decoded sum, and L is the integer that stands for t. For uncompressed fp32
+values, b = 32, L = 2^30, and t is rounded up to a power of two. The codec `int8` has
 L = 2^(b-1) - 1 - ceil(N/2), with b = 8 up to 16 sites and b = 16 beyond, and keeps
-v_i - s round(v_i / s) as its error feedback. Nothing is clipped, and no sum overflows.
-Other sums in fp64 need no scale: they are exact, in units of 2^-128.
+v_i - s round(v_i / s) as its error feedback. Since t bounds the sum, nothing is clipped
+and no sum overflows. Uncompressed fp64 values need no scale: they are added exactly, as
+fixed-point numbers in units of 2^-128.
 
 The type of a sent array says how to add it. An unsigned array is added with
 wrap-around, and a signed one holds wide fixed-point numbers (`payloads/limbs.py`).
 
-Cost: two all-reduces in turn, of 24 bytes per block and b bits per value. In fp64, one
-all-reduce of 44 bytes per value.
+Cost: two all-reduces in turn. The first, for the scales, sends 24 bytes per block, and
+the second b bits per value. In fp64, there is one all-reduce of 44 bytes per value.
 
 Special cases: a block sums to NaN if a site has a NaN, an infinity, or a magnitude
-above 1e14 in it, or above 6e35 for an exact sum. Since t is at least N 2^-80, about
-N 1e-24, smaller blocks are resolved less finely.
+above 1e14 in it. For fp64 values, that limit is 6e35. Since t is at least N 2^-80,
+about N 1e-24, a block whose values are all smaller than that keeps fewer significant
+bits.
 
 References: K. Bonawitz et al., Practical Secure Aggregation for Privacy-Preserving
 Machine Learning, CCS 2017, without its recovery from drop-outs.
@@ -68,7 +71,7 @@ class _IntegerSum:
 def sum_as_integers(wire: Wire) -> Wire:
     """Returns an axis's collectives, with a `sum` that sends floats as integers.
 
-    That `sum` accepts only floats.
+    The new `sum` raises a `TypeError` for arrays that are not floats.
     """
     return wire._replace(sum=_IntegerSum(_get_plain_sum(wire)))
 
@@ -85,7 +88,8 @@ def common_int8(*, block: int, feedback: bool, num_members: int) -> Compressor:
         's = (sum over sites of max|{x} + e|)/125 in blocks of 256'
     """
     bits = 8 if num_members <= MAX_SITES_IN_8_BITS else 16
-    # Each member may round half a level away from zero.
+    # Rounding may add half a level to each member's magnitude, so the largest level
+    # leaves that much room for all members and the sum cannot overflow.
     max_level = 2 ** (bits - 1) - 1 - (num_members + 1) // 2
 
     def init(values: Leaves) -> FeedbackState:
@@ -120,7 +124,8 @@ def _sum_tree(tree: Tree, add: SumFn) -> Tree:
     leaves, treedef = jax.tree.flatten(tree)
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
         group = [leaf if leaf.dtype == dtype else None for leaf in leaves]
-        # A signed integer array would be taken for wide fixed-point numbers.
+        # Integers cannot be passed on as they are, since the receiver would take a
+        # signed array for wide fixed-point numbers.
         if not jnp.issubdtype(dtype, jnp.floating):
             raise TypeError(f"a masked sum cannot take {dtype}: convert it to floats")
         if dtype == jnp.float64:
@@ -144,14 +149,18 @@ def _sum_in_32_bits(blocks: jax.Array, add: SumFn) -> jax.Array:
 
 
 def _sum_magnitudes(blocks: jax.Array, add: SumFn) -> jax.Array:
-    """Returns a bound above the sum of all members' magnitudes, `[num_blocks, 1]`."""
+    """Returns an upper bound on the sum of the members' largest magnitudes.
+
+    The result has one bound for each block, in the shape `[num_blocks, 1]`.
+    """
     rounded_up = MAGNITUDES.encode(max_abs(blocks)).at[:, 0].add(1)
     return MAGNITUDES.decode(add(rounded_up), blocks.dtype)[:, None]
 
 
 def _sum_levels(levels: jax.Array, bits: int, add: SumFn) -> jax.Array:
     signed, unsigned = jnp.dtype(f"int{bits}"), jnp.dtype(f"uint{bits}")
-    # The scale carries a NaN to the result. As an integer, it would be undefined.
+    # Converting a NaN to an integer is undefined, so it is sent as 0. The block's scale
+    # is NaN too, which makes the result NaN all the same.
     codes = jnp.where(jnp.isnan(levels), 0, levels).astype(signed)
     total = add(jax.lax.bitcast_convert_type(codes, unsigned))
     return jax.lax.bitcast_convert_type(total, signed).astype(levels.dtype)

@@ -10,18 +10,21 @@ by itself. With v_i what member i sent of it:
                   d_i = v_i - y        r = the (f + 1)-th largest |d_i|
                   y  <- y + (1/N) sum_i d_i min(1, r / |d_i|)
 
-NaN counts as the highest value, and a d_i whose length is not finite as the longest and
-as 0 in the sum. More than f of those make the result not finite.
+Values that are not finite are handled as follows. In `trimmed` and `median`, a NaN
+counts as higher than any number. In `clipped`, a d_i whose length is not finite counts
+as the longest when r is chosen, and adds nothing to the sum. If more than f members
+send values that are not finite, the result may not be finite either.
 
-Cost: every member gathers all payloads, p(N-1) bytes for a payload of p. An all-reduce
-would let each member reduce one chunk for all, and a faulty member could falsify that
-chunk. A member holds N decoded copies of what it reduces, and makes N^2 comparisons for
-each value.
+Cost: every member gathers all payloads, p(N-1) bytes for a payload of p bytes. An
+all-reduce would send less, but it has each member reduce one chunk on behalf of all,
+and a faulty member could falsify its chunk. A member holds N decoded copies of what it
+reduces, and makes N^2 comparisons for each value.
 
 Special cases: `trimmed` is `median` if N is 2f + 1 or 2f + 2.
 
-Pitfalls: if the members' data differ much, `median` and `trimmed` discard what only few
-of them know. The result of `clipped` depends on how a tensor is sharded.
+Pitfalls: if the members' data differ much, `median` and `trimmed` discard as outliers
+what only a few members have learned. `clipped` measures lengths shard by shard, so its
+result depends on how a tensor is sharded.
 
 References: D. Yin et al., Byzantine-Robust Distributed Learning, arXiv 1803.01498,
 2018; S. P. Karimireddy, L. He, M. Jaggi, Learning from History for Byzantine Robust
@@ -55,6 +58,9 @@ _EQUATIONS = {
 def robust(*, wire: Wire, gatherer: Gatherer, reduce: str, faulty: int) -> Mixer:
     """Returns a mixer whose `mean` withstands `faulty` members.
 
+    A `Mixer` is the set of functions by which an exchange averages values over the
+    members of an axis.
+
     Args:
         wire: Collectives over the mesh axis.
         gatherer: Gives every member the decoded values of all members.
@@ -72,7 +78,9 @@ def robust(*, wire: Wire, gatherer: Gatherer, reduce: str, faulty: int) -> Mixer
         stacked, state = gatherer.gather(values, state, wire)
         return map_leaves(reductions[reduce], stacked), state
 
-    # The caller fills in {x} and {y}.
+    # The equations are shown by `diamondc explain`. The placeholders {x} and {y} stand
+    # for the mean's input and result. They stay open here, because the symbols for them
+    # depend on what the consistency rule averages.
     names = {"y": "{y}", "v": gatherer.sent, "axis": wire.axis, "f": faulty}
     equations = (line.format(**names) for line in _EQUATIONS[reduce])
     return Mixer(
@@ -89,8 +97,8 @@ def with_median(wire: Wire) -> Wire:
     """Returns collectives whose `sum` is N times the median, so a mean is the median.
 
     They serve for values that are averaged along with the parameters, such as batch
-    statistics. Each value then lies between those of two sound members, so a variance
-    stays positive.
+    statistics. A median lies between the values of two members that are not faulty, so
+    a faulty one cannot make a variance negative.
     """
 
     def sum_by_median(values: Leaves) -> Leaves:
@@ -115,7 +123,7 @@ def _trim(rows: jax.Array, num_trimmed: int) -> jax.Array:
 
 
 def _find_places(rows: jax.Array) -> jax.Array:
-    """Returns each element's place in the order of its column, with ties by row."""
+    """Returns each element's rank within its column. Ties go to the earlier row."""
     # On a CPU, counting is about four times as fast as `jnp.sort`, for 8 or 50 rows.
     row_index = jax.lax.broadcasted_iota(jnp.int32, rows.shape, 0)
 
@@ -140,7 +148,8 @@ def _clip(rows: jax.Array, num_clipped: int) -> jax.Array:
         lengths = jnp.linalg.norm(offsets, axis=1, keepdims=True)
         lengths = jnp.where(jnp.isnan(lengths), jnp.inf, lengths)
         radius = jnp.sort(lengths, axis=0)[-num_clipped - 1, 0]
-        # Multiplying by zero would leave a NaN.
+        # An offset of infinite length is set to zero explicitly, since multiplying it
+        # by a factor of zero would give NaN.
         shortened = jnp.where(jnp.isinf(lengths), 0, offsets * (radius / lengths))
         center += jnp.where(lengths > radius, shortened, offsets).mean(0)
     return center.reshape(rows.shape[1:]).astype(rows.dtype)

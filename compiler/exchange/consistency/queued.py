@@ -5,11 +5,12 @@ the replicas have moved from the anchor a, their shared reference point, and an 
 optimizer moves the anchor. `merge` is the share of its own parameters that a replica
 keeps.
 
-With a delay D of H = `every` steps or more, a round is sent before the previous ones
-have reached the parameters x_i. The new round must not repeat what those carry. So
-ordinary local SGD runs without a delay on y_i, the parameters as they will be after all
-rounds in flight, and only the *change* c_i that a round makes to a replica is held
-back:
+The arguments of `local` set H (`every`) and the delay D (`delay`), the number of steps
+from sending a round to applying its result. A round is *in flight* during those steps.
+If D is at least H, a round is sent while earlier ones are still in flight, and it must
+not repeat what those carry. So ordinary local SGD runs without a delay on y_i, the
+parameters as they will be after all rounds in flight, and only the *change* c_i that a
+round makes to a replica is held back:
 
     every H steps:    y_i  = x_i + the sum of the c_i in flight
                       d    = mean of (a - y_i)
@@ -17,23 +18,30 @@ back:
                       c_i  = (1 - merge) (a - y_i)
     D steps later:    x_i <- x_i + c_i
 
-If H divides D, a change arrives just before the next round is sent. With
-`unsent = keep`, c_i is (1 - merge) times the outer step wherever d is 0.
+If H divides D, a change is applied in the step that sends another round, just before
+that round is sent.
 
-A message depends on the means before it, so it leaves once they have arrived, and the
-rounds queue on the link. No step waits as long as a round takes at most H steps on
-average, and the link can be busy all the time. A delay beyond H absorbs rounds that
-take longer now and then.
+A sparse codec sends only some values, so d is 0 for each parameter that no replica
+sent. With `local(unsent = keep)`, such a parameter is not pulled back to the anchor:
+its c_i is only (1 - merge) times the anchor's own move.
+
+A round's message depends on the means of all earlier rounds, so it leaves only once
+those have been received, and the rounds queue on the link. If a round's transfer lasts
+no longer than H steps on average, the link keeps up and training need not wait for it,
+even if the link is busy all the time. A delay beyond H gives slack for transfers that
+now and then last longer.
 
 Cost: the same traffic as `local`. Memory: one copy of the parameters for a,
 ceil(D / H) for the changes, and the outer optimizer's state.
 
-Special cases: for D < H, these equations are those of `progress = keep`. If gradients
-do not depend on the parameters, y_i follows the run without a delay exactly.
+Special cases: for D < H, these equations are those of `local(progress = keep)`, under
+which a replica keeps in full what it has learned during the delay. If gradients do not
+depend on the parameters, y_i follows the run without a delay exactly.
 
-Pitfalls: it needs `progress = keep` and a single fragment, and D is at most 16 H. The
-rounds of a run's last D steps never arrive. A longer delay does not make up for a link
-on which every round takes more than H steps.
+Pitfalls: queued rounds need `progress = keep`, and D is at most 16 H. They also need
+the whole model to be exchanged at once, not in parts that take turns (`fragments`). The
+rounds of a run's last D steps are never applied. A longer delay does not make up for a
+link on which every transfer lasts more than H steps.
 
 References: S. Shen et al., Computation and communication decoupled SGD, arXiv
 1906.12043, 2019, for D = H with a plain average.
@@ -59,9 +67,11 @@ class QueuedState(NamedTuple):
     """Per-replica state of queued rounds.
 
     Attributes:
-        ahead: State of the rule without a delay, after all rounds that were sent.
-        changes: The c of the latest rounds, oldest first. The first is the next to
-            arrive, and stays in its place until another round is sent.
+        ahead: The state of the wrapped rule, which has no delay and so has already
+            applied every round that was sent.
+        changes: The changes c of the latest ceil(D / H) rounds, oldest first. The first
+            is the next to be added to the parameters. It stays in the tuple after that,
+            until the next round that is sent pushes it out.
     """
 
     ahead: State
@@ -96,7 +106,8 @@ def queued(*, rule: Rule, delay: int) -> Rule:
         return QueuedState(rule.begin(params, state.ahead), make_zeros(params))
 
     def contribute(params: Leaves, old_params: Leaves, state: QueuedState) -> Leaves:
-        # When a round is sent, the first change has always arrived.
+        # The first change was sent ceil(D / H) periods ago, which is at least D steps.
+        # It is thus already part of `params`, and only the others are added.
         return rule.contribute(_add(params, state.changes[1:]), old_params, state.ahead)
 
     def apply_mean(

@@ -32,10 +32,14 @@ from diamond.dsl.vocabulary import TopK
 class Gatherer(NamedTuple):
     """A compressed all-gather. Unlike a `Compressor`, it does not average the values.
 
+    In the signatures below, `state` is the codec's state, such as its residual, and
+    `wire` has the collectives over the mesh axis.
+
     Attributes:
         init: `leaves -> state` for one device.
         gather: `(leaves, state, wire) -> (stacked leaves, state)`.
-        sent: What a member sends of its input `{x}`, for display.
+        sent: A formula for what a member sends, in which `{x}` stands for its input.
+            `diamondc explain` shows it.
         equations: Definitions of the symbols in `sent`.
     """
 
@@ -100,8 +104,9 @@ def _gather_blocks(codec: Codec) -> Gatherer:
         num_rounds = blockwise.increment_count(state.num_rounds)
         return stacked, state._replace(residual=residual, num_rounds=num_rounds)
 
-    # A mean may compress a second time, after it has summed. A gather does not, and
-    # neither does a mean of one member, so the two have the same state.
+    # The initial state is borrowed from the codec's mean over one member. A mean over
+    # several may keep more state, to compress the sum a second time, which a gather
+    # never does.
     init = blockwise.compressed_mean(codec, num_members=1).init
     return Gatherer(init, gather, *_describe(codec.equation, codec.feedback))
 
@@ -110,7 +115,8 @@ def _gather_largest(*, density: float, feedback: bool) -> Gatherer:
     """Returns a gatherer of the values that `topk` selects, with 0 elsewhere."""
 
     def scatter(sent: jax.Array, indices: jax.Array, leaf: jax.Array) -> jax.Array:
-        # The indices of a faulty member may repeat, or lie outside the tensor.
+        # A faulty member may send indices that repeat or lie outside the tensor. Values
+        # at a repeated index are added up, and those outside are dropped.
         flat = jnp.zeros(leaf.size, leaf.dtype).at[indices].add(sent, mode="drop")
         return flat.reshape(leaf.shape)
 
@@ -128,7 +134,10 @@ def _gather_largest(*, density: float, feedback: bool) -> Gatherer:
 
 
 def _describe(equation: str, feedback: bool) -> tuple[str, tuple[str, ...]]:
-    """Returns `sent` and `equations`, given the definition of the round trip C."""
+    """Returns a `Gatherer`'s `sent` and `equations`.
+
+    `equation` defines C(v), which is v after it has been encoded and decoded.
+    """
     if not feedback:
         return "C({x})", (equation,)
     return "q", (equation, "q = C({x} + e)", "e <- {x} + e - q")
@@ -137,7 +146,10 @@ def _describe(equation: str, feedback: bool) -> tuple[str, tuple[str, ...]]:
 def _exempt_leaves(
     gatherer: Gatherer, reasons: Mapping[int, str], num_leaves: int
 ) -> Gatherer:
-    """Wraps a gatherer so that the leaves from `find_uncompressed` bypass it."""
+    """Wraps a gatherer so that some leaves are gathered uncompressed.
+
+    `reasons` maps the index of each such leaf to the reason why it is exempt.
+    """
 
     def init(values: Leaves) -> State:
         lossy = uncompressed.omit_leaves(values, reasons)

@@ -1,12 +1,14 @@
 """Wide fixed-point numbers, whose sums are exact and do not depend on their order.
 
-A number is the last dim of an `int32` array, with the least significant *limb* first:
+A number is split into 24-bit digits, called *limbs*. They lie along the last dim of an
+`int32` array, with the least significant first:
 
     x = sum_j limbs[j] 2^(24 j - fraction_bits)
 
-Each limb uses 24 of its 32 bits, so up to 127 numbers are added limb by limb, and the
-carries are left for later. A value that is too large or not finite is stored as a flag
-above all sums of valid numbers, and its sum is read as NaN.
+Each limb uses 24 of its 32 bits, so up to 127 numbers can be added limb by limb without
+overflow, and the carries are left until the sum is decoded. A value that is too large
+or not finite is stored as a *flag*, a number larger than any sum of valid values. A sum
+that contains a flag is thus recognized, and is decoded as NaN.
 """
 
 from typing import Any, NamedTuple
@@ -18,8 +20,8 @@ import numpy as np
 LIMB_BITS = 24
 LIMB_MASK = 2**LIMB_BITS - 1
 # In the top limb, a valid value is below 2^7 and the flag is 2^16. So a sum of 127
-# values stays below half a flag, and a sum of 127 flags does not reach the limb's sign
-# bit.
+# valid values stays below half a flag, which is where `decode` draws the line. A sum of
+# 127 flags stays below 2^23, so `carry` does not wrap it around.
 _FLAG_BITS, _VALUE_BITS = 16, 7
 
 
@@ -62,14 +64,15 @@ class FixedPoint(NamedTuple):
         """Rounds towards zero, and returns `int32[..., num_limbs]`."""
         units = np.array(self._list_units(), values.dtype)
         is_valid = (jnp.abs(values) < units[-1] * 2**_VALUE_BITS)[..., None]
-        # All of this is exact, since it only shifts and removes bits.
+        # The next two lines make no rounding error, since they only scale by powers of
+        # two and remove bits.
         upper = jnp.trunc(values[..., None] * (1 / units))
         limbs = upper - jnp.trunc(upper * 2.0**-LIMB_BITS) * 2.0**LIMB_BITS
         flag = (np.arange(self.num_limbs) == self.num_limbs - 1) << _FLAG_BITS
         return jnp.where(is_valid, limbs, flag.astype(values.dtype)).astype(jnp.int32)
 
     def decode(self, total: jax.Array, dtype: Any) -> jax.Array:
-        """Converts a sum of encoded values. Equal sums give equal bits."""
+        """Converts a sum of encoded values to floats. Equal sums give equal floats."""
         limbs = carry([total[..., index] for index in range(self.num_limbs)])
         terms = zip(limbs, self._list_units(), strict=True)
         value = sum(limb.astype(dtype) * unit for limb, unit in terms)

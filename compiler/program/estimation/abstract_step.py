@@ -25,12 +25,14 @@ class AbstractStep:
         """Returns the step's peak temporary memory, beyond what `plan.memory` lists."""
         jaxpr = self.jaxpr
         # The new state reuses the buffers of the old, whose leaves come first in the
-        # inputs and the outputs. A CPU may have to copy an old value that is still
-        # needed. On an accelerator, one kernel writes all new state of a parameter, so
-        # no old state is copied.
+        # inputs and the outputs. On a CPU, an old value may have to be copied if it is
+        # still needed after its buffer is overwritten, so the estimate is told which
+        # buffers are shared. On an accelerator, one kernel writes all new state of a
+        # parameter, so no old state is copied.
         donated = jaxpr.outvars[: self._num_leaves] if is_on_cpu else []
         aliases = list(zip(donated, jaxpr.invars, strict=False))
-        # The peak includes the gradients, which the plan already lists.
+        # The peak includes the gradients. The plan already lists those, so they are
+        # subtracted.
         peak_bytes = estimate_peak_bytes(jaxpr, aliases)
         grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
         items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]

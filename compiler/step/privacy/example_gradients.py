@@ -11,7 +11,10 @@ product is not formed:
 
     |A^T B|^2 = <A A^T, B B^T>          sum_i c_i A_i^T B_i = [c A]^T [B]
 
-That takes one backward pass, and T (m + n) values of an example instead of m n.
+The left equation gives the norm, with <,> the sum of elementwise products. The right
+one gives the clipped sum: c_i is the factor on g_i above, and the brackets stack all
+examples' rows. The method needs one backward pass, and stores T (m + n) values for each
+example instead of m n.
 
 References: X. Li et al., Large Language Models Can Be Strong Differentially Private
 Learners, arXiv 2110.05679, 2021; Z. Bu et al., Differentially Private Optimization on
@@ -32,8 +35,8 @@ from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch
 
-# The gradients of a chunk may take this many bytes: about a CPU's cache, or enough to
-# keep a GPU busy.
+# The gradients of one chunk of examples may take this many bytes. The first limit is
+# about a CPU's cache, and the second is enough to keep an accelerator busy.
 CPU_CHUNK_BYTES, CHUNK_BYTES = 2**19, 2**28
 _MOVES = ("transpose", "reshape", "squeeze")
 _COPIES = ("convert_element_type", "copy", "optimization_barrier")
@@ -42,7 +45,11 @@ _einsum = partial(jnp.einsum, precision="highest")
 
 
 def _pin_layout(x: jax.Array) -> jax.Array:
-    """Makes XLA store `x` by rows, and not fold a transpose into a product."""
+    """Makes XLA store `x` in row-major order.
+
+    XLA could otherwise skip a transpose, and have a later matrix product read its
+    operand in transposed order, which is slow on a CPU.
+    """
     flat: jax.Array = jax.lax.optimization_barrier(x.reshape(-1))
     return flat.reshape(x.shape)
 
@@ -54,7 +61,7 @@ class _Product(NamedTuple):
     moves: tuple[core.JaxprEqn, ...]
 
     def factor(self, operands: Leaves) -> Leaves:
-        """Returns `[A, B]`, or `[A^T B]` where that is smaller."""
+        """Returns `[A, B]`, or `[A^T B]` if the product has fewer values than they."""
         pairs = zip(operands, self.dot.params["dimension_numbers"][0], strict=True)
         a, b = (
             jnp.moveaxis(x, dims, range(len(dims))).reshape(
@@ -133,18 +140,23 @@ def _square_norm(factors: Leaves) -> jax.Array:
     first, *rest = (jnp.sum(x * x) for x in factors)
     if not rest:
         return first
-    # One factor's squares may underflow, although the other makes the product large.
+    # The squares of one factor may underflow to zero, although the other factor makes
+    # the product large. `lost` is added to make up for that.
     info, squares = jnp.finfo(first.dtype), first * rest[0]
     lost = float(info.tiny) * sum(x.size for x in factors) * (first + rest[0])
     if len(factors[0]) == 1:
         return jnp.asarray(squares + lost)
     a, b = (_einsum("sm,tm->st", x, x) for x in factors)
-    # If large terms cancel, rounding errors could pass for a small norm.
+    # If large terms cancel, rounding errors could make the norm seem too small, and the
+    # gradient would be clipped too little. A margin for them is added.
     return jnp.abs(jnp.sum(a * b)) + jnp.asarray(4 * info.eps * squares + lost)
 
 
 def _sum_examples(factors: Leaves, scales: jax.Array) -> jax.Array:
-    """Returns a leaf's weighted sum over a chunk. A scale of 0 also removes a NaN."""
+    """Returns a leaf's sum over a chunk of examples, each times its scale.
+
+    An example whose scale is 0 adds nothing, even if its gradient is NaN.
+    """
     first, *rest = (
         jnp.where((scales != 0).reshape(-1, *[1] * (x.ndim - 1)), x, 0) for x in factors
     )
@@ -161,7 +173,9 @@ def sum_clipped_gradients(
     max_norm: float,
     min_chunks: int = 1,
 ) -> Leaves:
-    """Returns the weighted sum of clipped gradients. One that is not finite is zero.
+    """Returns the weighted sum of the examples' clipped gradients.
+
+    A gradient that is not finite counts as zero.
 
     Args:
         gradient: Maps a batch of one example to its gradient.
@@ -185,7 +199,8 @@ def sum_clipped_gradients(
         )
         for leaf in shapes
     ]
-    # Every chunk passes over all totals, so it may as well be as large as they are.
+    # Every chunk reads and writes all of `totals`. Chunks smaller than `totals` would
+    # thus cost time and save little memory, so the limit is raised to that size.
     room = CPU_CHUNK_BYTES if is_traced_for_cpu() else CHUNK_BYTES
     room = max(room, sum(x.nbytes for x in totals))
     example_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(shapes))

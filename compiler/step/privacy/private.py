@@ -8,10 +8,12 @@ which are 0 for padding, the noise scale s, and the secret key of z. `runtime/pr
 chooses all three, so the step knows nothing of the privacy budget or of how examples
 are sampled.
 
-Nothing else that depends on the examples leaves the step: its loss is always 0.
+Nothing else that depends on the examples leaves the step, so the loss that it reports
+is always 0.
 
-Cost: ZeRO reduces once per step, at every stage, and stage 3 gathers all parameters at
-once.
+Cost: under the strategy `zero`, gradients are reduced once per step, whichever ZeRO
+stage is chosen. Stage 3 gathers all parameters at once, not layer by layer, and so
+needs memory for the whole model.
 
 References: M. Abadi et al., Deep Learning with Differential Privacy, arXiv 1607.00133,
 2016.
@@ -60,8 +62,9 @@ def make_secret_shapes(plan: Plan, examples: BatchShapes) -> dict[str, Any]:
         WEIGHTS: jax.ShapeDtypeStruct((rows,), np.float32),
         NOISE_SCALES: jax.ShapeDtypeStruct((rows,), np.float32),
         KEYS: jax.ShapeDtypeStruct((rows, KEY_WORDS), np.uint32),
-        # The examples' indices are secret too, since a row's position depends on which
-        # other rows were drawn.
+        # An example's index seeds its dropout. Its position in the batch cannot serve
+        # for that, since it depends on which other examples were drawn. So the batch
+        # brings a secret random number for each example instead.
         EXAMPLE_INDICES: jax.ShapeDtypeStruct((rows,), np.uint32),
     }
 
@@ -75,7 +78,9 @@ def _make_example_loss(task: Task) -> Callable[[Params, Variables, Batch], Any]:
             value = task.training_loss(params, examples)
         else:
             value, variables = task.variables.loss(())(params, variables, batch)
-        # The divisor of a `Mean` would be a statistic of the batch.
+        # A loss may return a `Mean`, which is a sum and its divisor, such as a count of
+        # tokens. Only the sum is used, since the divisor would be a statistic of the
+        # examples that no noise covers.
         value, _ = split_aux(value)
         return value.sum if isinstance(value, Mean) else value, variables
 
@@ -128,8 +133,8 @@ class PrivateModel(ShardedModel):
             return jax.tree.unflatten(treedef, by_index.values())
 
         def loss(values: Leaves, example: Batch) -> Any:
-            # Inside a loop over the model's blocks, `sum_clipped_gradients` could not
-            # see which gradients are matrix products.
+            # The model's blocks are unrolled, because inside a loop over them
+            # `sum_clipped_gradients` could not see which gradients are matrix products.
             with configure_loop(LoopSettings(is_enabled=False)):
                 return example_loss(with_trained(values, leaves), variables, example)
 
@@ -151,7 +156,9 @@ class PrivateModel(ShardedModel):
         gradients = with_trained(noisy, make_zeros(leaves))
         if self.zero and self.compressed is None:
             gradients = self.zero.reduce_scatter(gradients)
-        # The variables do not depend on the examples, so a blank one advances them.
+        # The model's variables, its state besides the parameters, must still be
+        # updated. `check_private_task` has ensured that they do not depend on the
+        # examples, so an example of zeros serves for that.
         if self.task.variables is not None:
             blank = make_zeros({name: x[:1] for name, x in examples.items()})
             variables = self.task.variables.start_next_step(loss(values, blank)[1])

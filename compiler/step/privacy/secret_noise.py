@@ -20,7 +20,7 @@ Rows = tuple[jax.Array, ...]  # the four rows of the cipher's state, each `[4, b
 
 
 def _mix_columns(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> Rows:
-    """Runs four quarter rounds side by side."""
+    """Applies ChaCha's quarter round to the four columns of the state at once."""
     for first, second in ((16, 12), (8, 7)):
         a += b
         d = (d ^ a) << first | (d ^ a) >> (32 - first)
@@ -30,7 +30,8 @@ def _mix_columns(a: jax.Array, b: jax.Array, c: jax.Array, d: jax.Array) -> Rows
 
 
 def _run_double_round(_: jax.Array, rows: Rows) -> Rows:
-    # Shifting row i by i places turns the diagonals into columns.
+    # A double round mixes the columns and then the diagonals. Shifting row i by i
+    # places turns the diagonals into columns, so one function does both.
     diagonals = (jnp.roll(x, -i, 0) for i, x in enumerate(_mix_columns(*rows)))
     return tuple(jnp.roll(x, i, 0) for i, x in enumerate(_mix_columns(*diagonals)))
 
@@ -54,9 +55,11 @@ def expand_key(key: jax.Array, num_blocks: int) -> jax.Array:
 
 
 def sample_normal(key: jax.Array, size: int, dtype: jax.typing.DTypeLike) -> jax.Array:
-    """Returns `size` standard normal samples, which reach 9.2 sigma."""
+    """Returns `size` standard normal samples, with magnitudes up to 9.2."""
     high, low = jnp.split(expand_key(key, -(-size // _SAMPLES_PER_BLOCK)), 2)
-    # Floats are dense near 0, so the lower tail keeps all 63 bits where they matter.
+    # The bits are turned into a probability below 1/2, and the sign is drawn apart.
+    # Floats are dense near 0 but not near 1, so only the lower tail can resolve the
+    # tiny probabilities that give the largest samples.
     tail = ((high >> 1).astype(dtype) + (low.astype(dtype) + 0.5) * 2.0**-32) * 2.0**-32
     samples = jnp.where(high & 1, -1, 1) * ndtri(tail)
     return samples.reshape(-1)[:size]

@@ -69,7 +69,11 @@ def check_masks(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_roster(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects a malformed `roster`, the code by which a policy names its partners."""
+    """Rejects a policy's `roster` if it is malformed.
+
+    A roster is a short code that identifies a set of sites. A policy with one allows
+    masked sums only among those sites.
+    """
     roster = scheme.policy.roster if scheme.policy else None
     if roster is not None and not _ROSTER.fullmatch(roster):
         yield Finding(
@@ -103,7 +107,7 @@ def check_masked_traffic(
 
 
 def _iter_site_segments(scheme: Scheme) -> Iterator[Segment]:
-    """Yields the ranges of steps in which the sites' way to exchange stays the same."""
+    """Yields each range of steps in which the sites' exchange keeps its settings."""
     segments = iter_segments(scheme, *CLAUSES)
     return (segment for segment in segments if segment.axis == scheme.mesh[0].name)
 

@@ -44,7 +44,11 @@ def _label(phase: ClausePhase) -> PathLabel:
 
 
 def check_faulty(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that `faulty` has a robust mean, and that most members are sound."""
+    """Checks the argument `faulty`, the number of faulty members to withstand.
+
+    It may be set only for a robust mean. The axis, and any quorum on it, must have more
+    than twice that many members.
+    """
     for phase, term in iter_phases(scheme, AllReduce):
         path, least = (*phase.path, "faulty"), 2 * term.faulty + 1
         if not term.is_robust:
@@ -126,10 +130,10 @@ def _check_agreement(segment: Segment, train: Train) -> Iterator[Finding]:
 def _iter_disagreements(
     segment: Segment, train: Train
 ) -> Iterator[tuple[SchemePath, str]]:
-    """Yields each setting that reads the replicas between exchanges, and a way out.
+    """Yields each setting that reads the replicas while they differ, and a way out.
 
-    Between exchanges the replicas differ, so whatever reads the model then, such as an
-    evaluation, takes their plain mean.
+    Under `local`, the replicas differ between exchanges. Whatever reads the model then,
+    such as an evaluation, takes their plain mean, which a faulty member can spoil.
     """
     phase, rule = segment.consistency, segment.consistency.term
     if not isinstance(rule, Local):
@@ -140,7 +144,8 @@ def _iter_disagreements(
         return
     if train.average is not None and rule.every > 1:
         yield ("train", "average"), "remove `average`"
-    # Durations in epochs are checked again once they are in steps.
+    # A duration in epochs cannot be checked yet. This rule runs again once the data is
+    # open and epochs have been converted to steps.
     if isinstance(train.steps, Epochs) or segment.start >= train.steps:
         return
     last = min(segment.stop or train.steps, train.steps)
@@ -148,7 +153,8 @@ def _iter_disagreements(
         end = last + (phase.start - last) % rule.every
         yield ("train", "steps"), f"end with an exchange, as `steps = {end}` does"
     if isinstance(every := train.evaluate, int):
-        # If two evaluations in a row follow an exchange, all do.
+        # Evaluations and exchanges are both periodic. If two consecutive evaluations
+        # fall on an exchange, all do, so only the first two are checked.
         steps = range((segment.start // every + 1) * every, last + 1, every)[:2]
         if any((step - phase.start) % rule.every for step in steps):
             multiple = suggest_multiple(every, rule.every)
@@ -160,7 +166,8 @@ def check_pooled_values(scheme: Scheme, pooled: Mapping[str, str]) -> Iterator[F
 
     Args:
         scheme: A scheme whose model the compiler has traced.
-        pooled: What the gradient's computation sends over each axis, if anything.
+        pooled: For each mesh axis over which the gradient's computation communicates, a
+            name for what it sends.
     """
     for phase, term in iter_phases(scheme, AllReduce):
         if term.is_robust and phase.axis in pooled:

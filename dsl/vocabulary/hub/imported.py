@@ -18,7 +18,8 @@ LIBRARY_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
 )
-# No other file of a folder is read, kept or sent.
+# These are the largest allowed sizes of a folder's files. A file that is not listed
+# here is never read, kept or sent.
 MAX_FILE_BYTES = dict.fromkeys((GRAPH_FILE, PREPROCESSING_FILE, *LIBRARY_FILES), 2**26)
 MAX_FILE_BYTES["model.safetensors"] = 2**40
 # A run keeps a copy of all files but the weights in this folder of its directory.
@@ -30,13 +31,16 @@ class Imported(Term):
     """A pretrained PyTorch model that `diamondc import` has turned into a graph.
 
     The folder lies inside the scheme's directory. It has the operators in `graph.json`,
-    the weights in `model.safetensors`, `preprocessing.json`, and the library's
-    tokenizer and config files. Its digest is the SHA-256 of what `sha256sum` prints for
-    these files, sorted by name. Only the weights may be a symbolic link. A run does not
-    resume once any of these files has changed.
+    the weights in `model.safetensors`, the preparation of inputs in
+    `preprocessing.json`, and the original model's tokenizer and config files. Only the
+    weights may be a symbolic link.
 
-    A graph has no loops and is limited in size, but it can still ask for more memory or
-    time than a host has.
+    A run records a digest of the folder, and does not resume once any of these files
+    has changed. The digest is the SHA-256 of what `sha256sum` prints for the files,
+    sorted by name.
+
+    A graph has no loops and is limited in size. A folder from a stranger can still ask
+    for more memory or time than a host has.
     """
 
     folder: str = arg("the directory that the import wrote, relative to the scheme")

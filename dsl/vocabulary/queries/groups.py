@@ -10,12 +10,13 @@ from fnmatch import fnmatchcase
 
 from diamond.dsl.vocabulary.training import Group, Train
 
-# A layer holds its LoRA factors in this attribute, which thus appears in their paths.
+# A layer holds its two LoRA matrices, `a` and `b`, in the attribute of this name, which
+# thus appears in their paths.
 ADAPTER_KEY = "adapter"
 
 
 def find_adapted_layer(path: str) -> str | None:
-    """Returns `up/` for the LoRA factor `up/adapter/a`, and None for other paths."""
+    """Returns the layer of a LoRA matrix, as `up/` for `up/adapter/a`, or else None."""
     layer, _, factor = f"/{path}".rpartition(f"/{ADAPTER_KEY}/")
     return f"{layer}/"[1:] if factor in ("a", "b") else None
 
@@ -27,13 +28,17 @@ def is_target(layer: str, patterns: Iterable[str]) -> bool:
 
 
 def find_group(train: Train, path: str) -> Group:
-    """Returns the first group that matches, or else the default, without `paths`."""
+    """Returns the first group that matches a parameter's path.
+
+    If none matches, the result is a default group, which has no `paths`.
+    """
     is_frozen = False
     if train.adapt is not None:
         layer = find_adapted_layer(path)
         is_frozen = layer is None
         if layer is not None and not is_target(layer, train.adapt.targets or ["*"]):
-            # This adapter exists only to give all blocks the same structure.
+            # LoRA does not target this layer. Its adapter exists only to give all
+            # blocks the same structure, so it is never trained.
             return Group((), frozen=True)
     for group in train.groups:
         if any(fnmatchcase(path, pattern) for pattern in group.paths):

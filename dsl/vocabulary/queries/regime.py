@@ -22,7 +22,7 @@ def find_regime(model: object) -> Regime:
 
 
 def find_model_entry(model: object) -> ModelEntry:
-    """Returns the row of a built-in model, or one with defaults for any other."""
+    """Returns a built-in model's row in the registry, or a default row for others."""
     # A plugin's model is recognized by its class, since it loses its row in the
     # registry if a later plugin takes the same name.
     regime = BY_SUMS if isinstance(model, PluginSums) else Regime()
@@ -31,7 +31,10 @@ def find_model_entry(model: object) -> ModelEntry:
 
 
 def has_clusters(model: object) -> bool:
-    """Returns whether a model has clustered standard errors, which need a `group`."""
+    """Returns whether a model has clustered standard errors.
+
+    Those need the table's `group`, the column that says which rows form a cluster.
+    """
     # A plugin's model may use the name `errors` for something else.
     is_built_in = bool(find_model_entry(model).name)
     return is_built_in and getattr(model, "errors", None) == "clustered"

@@ -28,12 +28,14 @@ def audit(run: Path, output_format: str) -> None:
     Each line has a `time`, the coordinator's address under `to`, and an `event`, which
     is `agreed` or `sent`.
 
-    A line of `agreed` has `who` (the account, and any --agreed-by), `how`, the `run`,
-    the digest of the `scheme`, the `text` that was shown, and the `names`. A consent
-    that was copied from another run directory names that directory under `from`.
+    A line of `agreed` says `who` agreed (the account, and any --agreed-by) and `how`
+    (at a terminal, with --yes, or unattended). It also has the `run`, the digest of the
+    `scheme`, the `text` that was shown, and the `names` of columns, categories and
+    classes that may be sent. A consent that was copied from another run directory names
+    that directory under `from`.
 
     A line of `sent` has the `kind` of a message, and its `bytes` and `sha256` before
-    encryption, but no values.
+    encryption, but not its contents.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.site.audit import AGREED, SENT, summarize_audit
@@ -55,7 +57,8 @@ def audit(run: Path, output_format: str) -> None:
     lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
     if count := summary["damaged_lines"]:
         lines.append(as_warning(f"{format_count(count, 'line')} cannot be read"))
-    # The log may come from another machine, so escape codes are kept from the terminal.
+    # The log may come from another machine. Characters that are not printable are
+    # removed, so that it cannot send escape codes to the terminal.
     for line in lines:
         click.echo("".join(filter(str.isprintable, line)))
 

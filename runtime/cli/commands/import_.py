@@ -25,7 +25,7 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     """Convert a model of transformers or timm.
 
     FOLDER has a text or image classifier, or a causal language model. Only its JSON,
-    vocabulary and safetensors are read. Requires the extra `import`.
+    vocabulary and safetensors files are read. Requires the extra `import`.
 
     The import compares the converted model's logits with those of PyTorch, and writes
     nothing if they differ by more than a thousandth of the largest logit.

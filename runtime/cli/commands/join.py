@@ -77,35 +77,39 @@ def join(
 ) -> None:
     """Train as one site of a served run, on the data in this directory.
 
-    INVITATION is the word from `diamondc invite`, or a file that has it. The site opens
-    no port and receives no code, only the scheme. It shows what will leave it, and
-    sends nothing that the scheme does not call for or that --policy forbids. Its
-    checkpoints stay here.
+    INVITATION is the code that `diamondc invite` printed, or a file that contains it.
+    The site opens no port and receives no program, only the scheme. It shows what it
+    will send, and sends nothing that the scheme does not call for or that --policy
+    forbids. Its checkpoints stay on this machine.
 
     A broken connection is dialed again, and the same command resumes after a restart.
     At the end, the run directory has the model for `predict` and `export`. Requires
     the extra `sites`.
 
-    A site sends its whole tokenizer with the final model only if the coordinator lacks
-    the same file, at the scheme's path or in the model's folder. `explain` does not ask
-    the coordinator, so it lists the tokenizer in either case.
+    A site that trains on text sends its whole tokenizer with the final model only if
+    the coordinator lacks the same file, at the scheme's path or in the model's folder.
+    `diamondc explain` does not ask the coordinator, so it always lists the tokenizer
+    among what is sent.
 
-    A site that returns fetches the mean updates that it missed. In three cases, it gets
-    the whole state from another site instead. First, the missed updates together are
-    at least as large as the state, as without a codec or after a long absence. Second,
-    the state cannot be computed from the mean updates, as under `gossip`, `adasum`, a
-    `ring` or a `tree`. Third, the run has gone back to a checkpoint that the site
-    lacks, or a `quorum` has gone on without the site.
+    A site that returns after an absence catches up by fetching the averaged updates
+    that it missed. In three cases, it gets the whole training state from another site
+    instead. First, the missed updates together are at least as large as the state, as
+    without a codec or after a long absence. Second, the state cannot be computed from
+    averaged updates, as under `gossip` or `adasum`, or an all-reduce by `ring` or
+    `tree`. Third, the run has gone back to a checkpoint that the site lacks, or a
+    `quorum` of other sites has gone on without it.
 
     So that a restart compiles nothing, `join` keeps its compiled steps in
     `~/.cache/diamondc/compiled` until the run has ended.
 
-    If you join the same study with another `--out`, `join` looks for the earlier run
-    directory in `runs/` and beside the new one. It copies the site's key, its consent
-    and its count of sent bytes from there.
+    If you join the same run again with another `--out`, `join` looks for the earlier
+    run directory in `runs/` and beside the new one. It copies the site's key, its
+    consent and its count of sent bytes from there, so the site keeps its identity and
+    its policy's limits still count what was sent.
 
-    Diamond recognizes a new version of a large file by its size and its first and last
-    64 KiB. If only the middle has changed, the site may refuse the file.
+    Diamond recognizes a new version of a large data file by its size and its first and
+    last 64 KiB. If only the middle has changed, the file no longer matches its recorded
+    checksums, and the site may refuse to read it.
     """
     from diamond.runtime.federation.network.addresses import (
         describe_route,
@@ -159,7 +163,8 @@ def join(
         descriptions=descriptions,
     )
     progress = open_progress(sys.stderr)
-    # The other sites go on without this one, so a stop signal need not save anything.
+    # The other sites go on without this one, and it catches up when it returns. So a
+    # stop signal ends it at once, without a checkpoint.
     stopping = raise_on_stop_signals("stopped; the same command joins again")
     try:
         with stopping, keep_compiled(join_options.run_dir):
@@ -181,7 +186,9 @@ def _ask(earlier_how: str | None) -> str:
         if not click.confirm("\ntake part?", err=True):
             raise DeclinedError("declined; nothing about the data was sent")
         return ASKED
-    # A service that restarts `join` must not widen what a person has agreed to.
+    # Without a terminal, as when a service restarts `join`, nobody can be asked. If a
+    # person agreed earlier to something else, the site declines instead of widening
+    # that consent.
     if earlier_how in (ASKED, BY_FLAG):
         raise DeclinedError(
             "this differs from what the site has agreed to, and none of it was sent: "

@@ -26,13 +26,13 @@ from diamond.runtime.system.extras import explain_missing_extra
 def lsp(plugin_files: tuple[str, ...]) -> None:
     """Serve an editor as a language server.
 
-    An editor starts this command, and talks to it on stdin and stdout. It gets
-    diagnostics and their fixes, completion, hover and formatting. Requires the extra
-    `lsp`.
+    An editor starts this command, and talks to it on stdin and stdout. The editor gets
+    diagnostics and their fixes, completion, help on hover, and formatting. Requires the
+    extra `lsp`.
 
     The editor offers a fix only if the error says exactly what to write, as in "did you
-    mean `every`?". The server offers no completions inside a `vary` block, and a file
-    with syntax errors is not formatted.
+    mean `every`?". The server offers no completions inside a `vary` block, which lists
+    the settings for a sweep. A file with syntax errors is not formatted.
     """
     problem = "the language server requires pygls 1.3"
     with explain_missing_extra("lsp", problem), freeze_imports():

@@ -1,7 +1,8 @@
 """`diamondc report`: writes the results of training as a web page or a CSV file.
 
-This module chooses by the ending of the output file and by the kind of input, which is
-a run, a hyperparameter sweep or a comparison. `runtime/reports/` makes the pages.
+This module chooses what to write by the ending of the output file and by the kind of
+input, which is a run, a hyperparameter sweep or a comparison. `runtime/reports/` makes
+the pages.
 """
 
 from collections.abc import Sequence
@@ -46,17 +47,19 @@ from diamond.runtime.system.notes import as_warning
 def report(run: Path, to: Path, table: str | None) -> None:
     """Write the results of a run as a page or a table.
 
-    RUN is the directory of a run or of a sweep, finished or not, or the journal of
-    `compare --to`. The data is not needed. The page is one file without scripts, and
-    requires the extra `statistics`.
+    RUN is the directory of a run or of a sweep, finished or not, or the .jsonl file in
+    which `compare --to` records its trials. The training data is not needed. The page
+    is one file without scripts, and requires the extra `statistics`.
 
     `report` overwrites a file only if that is a page which it wrote earlier, or a CSV
     file with the same header.
 
-    For a run on the mesh engine, the bytes sent are computed from the scheme. Otherwise
-    they are measured: the launcher of actors and `serve` count the arrays that they
-    received, and `join` counts all of the site's messages, with an estimate of the
-    network's headers. A report at the coordinator has the table of coefficients and the
+    The page says how many bytes were sent. For a run on the mesh engine, that is
+    computed from the scheme. Otherwise it is measured: the actor engine's launcher and
+    `serve` count the arrays that they received, and `join` counts all of the site's
+    messages, with an estimate of the network's headers.
+
+    A report on the coordinator's run directory has a regression's coefficients and
     other results only once the run has ended.
 
     A CSV file is UTF-8. A name that a spreadsheet would evaluate, such as `=1+1`, gets

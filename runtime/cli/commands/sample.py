@@ -57,13 +57,15 @@ def sample(
     """Generate text with a trained language model, or talk to it.
 
     The run must have been trained on `data text`, or have started from a pretrained
-    model with a tokenizer. The prompt and its continuation are streamed to stdout, or
-    with --chat the answers. They stop at the `separator` or the model's end token.
+    model with a tokenizer. The prompt and its continuation are streamed to stdout. With
+    --chat, only the answers are. Generation stops at the model's end token, or at the
+    `separator` that divided the documents of the training text.
 
-    With --chat, a `transformer` caches the attention keys and values of earlier turns.
-    An imported model is slower, since it computes a sequence of its full length for
-    each new token. If the conversation outgrows that length, or the positions of GPT-2,
-    the oldest turns are dropped.
+    With --chat, the built-in `transformer` caches the attention keys and values of
+    earlier turns. An imported model is slower, since it computes a whole sequence of
+    the length that it was imported with for each new token. If the conversation
+    outgrows that length, or the fixed number of positions that a GPT-2 model has, the
+    oldest turns are dropped.
     """
     if (system := settings.pop("system")) is not None and not chat:
         raise click.UsageError("--system needs --chat")
