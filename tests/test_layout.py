@@ -142,8 +142,10 @@ def test_no_arrow_points_back(name):
 @pytest.mark.parametrize("name", ROOMS)
 def test_no_arrow_points_back_inside_a_folder(name):
     order = ROOMS[name]
-    rooms = {path.stem for path in (ROOT / name).iterdir() if path.stem[0] != "_"}
-    assert rooms == set(order)
+    # A folder that has moved may leave its bytecode behind, and is no room.
+    paths = (path.relative_to(ROOT / name) for path in (ROOT / name).rglob("*.py"))
+    rooms = {path.parts[0].removesuffix(".py") for path in paths}
+    assert rooms - {"__init__", "__main__"} == set(order)
     for path in (ROOT / name).rglob("*.py"):
         room = path.relative_to(ROOT / name).parts[0].removesuffix(".py")
         allowed = order[: order.index(room) + 1] if room in order else order
