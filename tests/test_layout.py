@@ -143,9 +143,9 @@ def test_no_arrow_points_back(name):
 def test_no_arrow_points_back_inside_a_folder(name):
     order = ROOMS[name]
     # A folder that has moved may leave its bytecode behind, and is no room.
-    paths = (path.relative_to(ROOT / name) for path in (ROOT / name).rglob("*.py"))
-    rooms = {path.parts[0].removesuffix(".py") for path in paths}
-    assert rooms - {"__init__", "__main__"} == set(order)
+    paths = (x for x in (ROOT / name).rglob("*.*") if x.suffix != ".pyc")
+    rooms = {Path(path.relative_to(ROOT / name).parts[0]).stem for path in paths}
+    assert {room for room in rooms if room[0] != "_"} == set(order)
     for path in (ROOT / name).rglob("*.py"):
         room = path.relative_to(ROOT / name).parts[0].removesuffix(".py")
         allowed = order[: order.index(room) + 1] if room in order else order

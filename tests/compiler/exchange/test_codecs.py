@@ -204,5 +204,5 @@ def test_cast_clips_to_the_type_s_range() -> None:
 
 
 def test_a_compression_without_a_row_is_told_where_to_add_one() -> None:
-    with pytest.raises(ValueError, match=r"TopK.* has no row .*tables\.py.* Int8"):
+    with pytest.raises(ValueError, match=r"TopK.* has no row .*registry\.py.* Int8"):
         make_codec(TopK())
