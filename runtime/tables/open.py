@@ -101,9 +101,10 @@ class ScannedTable(NamedTuple):
         roles: The reader of the further columns that a statistical model needs, such as
             the events of survival data (`rows/roles.py`).
         is_large: Whether the table is streamed.
-        limit: The most distinct values that a categorical column may have. The constant
-            that it equals also tells how the model takes categories: one-hot
-            (`MAX_CATEGORIES`), as indices (`MAX_CODES`), or hashed (`HASHED`).
+        limit: The most distinct values that a categorical column may have without being
+            refused. It is `MAX_CATEGORIES` if the model takes categories one-hot, and
+            `MAX_CODES` if it takes them as indices. It is `HASHED`, which sets no
+            limit, if the model hashes them.
         text: The column of free text with its tokenizer, if there is one. It has no
             statistics.
         cohort: All rows of the files, with the rules by which some were left out.
@@ -148,7 +149,8 @@ class ScannedTable(NamedTuple):
         if not self.is_large:
             return self.open_in_memory(log, stats)
         reader = self._make_reader(stats or self.settle_stats(), log)
-        # Class counts describe this site only, so they use the local statistics.
+        # The dataset reports how many of this site's rows each class has. Those counts
+        # come from `self.stats`, since `stats` may cover all sites.
         class_counts = reader.count_classes(self.stats.target_counts)
         return StreamedTable(reader, self.config.batch, self.options.seed, class_counts)
 
@@ -186,9 +188,9 @@ class ScannedTable(NamedTuple):
         """Whether categories and classes are ordered as `rows/levels.py` describes.
 
         That order is used if the scheme states one, with `levels` or by naming the
-        positive class in `event_class`. It is also used if the model takes a column's
-        first value as its baseline, as a regression does. Otherwise the values sort as
-        text.
+        positive class in `event_class`. It is also used if the model compares each
+        value of a column with the first one, as a regression does. Otherwise the values
+        sort as text.
         """
         is_stated = bool(self.config.levels) or self.config.event_class is not None
         has_references = find_model_entry(self.options.model).has_references
@@ -199,8 +201,9 @@ class ScannedTable(NamedTuple):
     def settle_stats(self, *, is_whole: bool = True) -> TableStats:
         """Returns the statistics with categories and classes in their final order.
 
-        `is_whole` says that the statistics cover all sites. Only then is it certain
-        that a value which they lack does not exist.
+        `is_whole` says that the statistics cover all sites. Only then is it an error if
+        the scheme names a value that no row has, since otherwise an absent site may
+        have it.
 
         Raises:
             DataError: If the statistics cover all sites, and no row has a value that
@@ -286,9 +289,9 @@ class ScannedTable(NamedTuple):
         )
 
     def make_row_reader(self) -> Callable[[int], str]:
-        """Returns a function that maps a row's index to a text, to find duplicates.
+        """Returns a function that maps a row's index to a text made of its values.
 
-        Rows with equal values have the same text.
+        Rows with equal values have the same text, by which duplicates can be found.
         """
         return make_row_reader(self.blocks)
 
@@ -322,8 +325,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     blocks, cohort = choose_rows(blocks, config, layout, options)
     if options.is_private:
         refuse_close_calls(cohort.blocks, cohort.ranges, config)
-    # The columns are chosen again, because the remaining targets may all be class
-    # indices although some in the rows that were left out were not.
+    # A loss that the user wrote is taken to classify only if all targets could be class
+    # indices. Leaving rows out may have made that true, so the layout is computed again
+    # from the remaining rows.
     if cohort.left_out:
         layout = choose_columns(blocks, chosen, loss)
     is_guessed = blocks[0].file.rules.guesses_types
@@ -332,9 +336,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     if text:
         text = text.survey(blocks, config, log, root)
         num_bytes += num_rows * text.row_bytes
-    # In memory, a categorical column takes one 4-byte index for each row. The table is
-    # streamed if either these indices or the other columns exceed `MAX_IN_MEMORY_BYTES`
-    # by themselves.
+    # In memory, a categorical column takes one 4-byte index for each row. Those indices
+    # are counted apart from the other columns. The table is streamed if either total
+    # exceeds `MAX_IN_MEMORY_BYTES`, or half of it if the table is read in float64.
     category_bytes = 0 if is_guessed else num_rows * 4 * len(layout.categories)
     check_logarithms(blocks, layout.numbers, model)
     roles = RoleReader(config, (), "time" if config.event else entry.amount)
@@ -363,7 +367,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
         log(f"reading {num_rows:,} rows once, to compute column statistics")
         return scan_rows(blocks, config, layout, limit)
 
-    # The batch size does not affect the statistics, so the cache's key leaves it out.
+    # A large table's statistics are cached on disk, for its files and these `settings`.
+    # The batch size does not affect the statistics, so it is set to 1, and a run with
+    # another batch size finds the same entry.
     form = "hashed" if limit == HASHED else has_codes
     settings = replace(config, batch=1), loss, blocks[0].file.rules, is_exact, form
     cached = load_or_compute(root, blocks, settings, scan)

@@ -22,8 +22,9 @@ from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.source import ScanFormat
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
-# Features and weights are read as float32, so no real value exceeds `MAX_VALUE`, and no
-# sum exceeds `MAX_SUM`. A scan with larger numbers is refused.
+# Features and weights are read as float32, so no real value exceeds `MAX_VALUE`.
+# `MAX_SUM` leaves ample room for sums of such values or of their squares. A scan with
+# larger numbers is refused.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
 
@@ -105,7 +106,7 @@ class TableStats(NamedTuple):
 
 
 class Remarks(NamedTuple):
-    """What a site says of the values that the scheme or its own files name.
+    """Which of the scheme's values a site lacks, and how its files order values.
 
     Attributes:
         unmatched: Which of the values that the scheme names, as in its conditions on
@@ -124,9 +125,9 @@ class Profile(NamedTuple):
 
     Attributes:
         gaps: The percentage of missing values in each column that has any. It is None
-            if the site's policy withholds the figure.
+            if it would reveal a count of rows that the site's policy forbids sending.
         scales: The rounded mean and standard deviation of each numeric column, with
-            outliers clipped. A column is absent if the two figures would be computed
+            outliers clipped. A column is absent if these two numbers would be computed
             from too few rows.
     """
 
@@ -137,7 +138,8 @@ class Profile(NamedTuple):
 class Scan(NamedTuple):
     """All that a site tells others of its table.
 
-    A scan that an earlier release has stored may lack the last two parts.
+    A scan that an earlier release has stored may lack `remarks` and `profile`, which
+    are then empty.
     """
 
     layout: ColumnLayout
@@ -161,7 +163,7 @@ def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
     """Returns the columns that hold measurements, and so may differ in their unit.
 
     These are the scalar inputs, a numeric target, and the `exposure` column of a
-    regression, such as each row's time at risk.
+    regression, such as the years for which each patient was observed.
     """
     widths = zip(layout.numbers, layout.widths, strict=True)
     roles = "" if layout.has_classes else layout.target, exposure

@@ -1,8 +1,8 @@
 """Matches the values that a scheme states with the texts in a table's column.
 
-The values of a category are read as texts, which this package calls *names*. A scheme
-may state such a value as a number, a boolean or a date, and a file may spell it in
-several ways: the number 2 may be `2`, `02` or `2.0`.
+The values of a categorical column are read as texts, which this package calls *names*.
+A scheme may state such a value as a number, a boolean or a date, and a file may spell
+it in several ways: the number 2 may be `2`, `02` or `2.0`.
 """
 
 import re

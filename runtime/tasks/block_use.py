@@ -119,8 +119,9 @@ def route_blocks(
 
 def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
     traced = jax.make_jaxpr(function)(*arguments)
-    # If a block stores an array during an inner trace, such as the loop's, and the
-    # model reads it afterwards, JAX raises no error but lists it among the constants.
+    # A block may store an array while JAX traces it separately, as in the loop. That
+    # array is invalid afterwards. If the model reads it, JAX raises no error here, but
+    # leaves its tracer among the program's constants, where this test finds it.
     if any(isinstance(x, jax.core.Tracer) for x in traced.consts):
         raise NoLoopError("a block stores an array that the model reads later")
     return traced
@@ -143,10 +144,11 @@ def _probe(
     """Finds out whether the loop could supply the blocks' parameters by itself.
 
     The loss is traced with a loop that gets zeros in place of those parameters. If the
-    loss still reads the real ones, it uses them outside the loop. The parameters of the
-    other layers are also replaced by zeros, once the loop has ended. If the real ones
-    of a layer are then never read, that layer is needed only after the blocks, and can
-    be fetched late.
+    loss still reads the real ones, it uses them outside the loop. A second test finds
+    the layers that are needed only after the blocks, such as the output layer, whose
+    parameters can be fetched late. When the loop ends, the parameters of the layers
+    outside the blocks are replaced by zeros too. If a layer's real parameters are never
+    read, it was not used before that point.
 
     Raises:
         NoLoopError: If the blocks cannot be a loop at all.
@@ -173,9 +175,10 @@ def _probe(
                 and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
                 and known.issuperset(map(id, held))
             )
-            # If that check has failed, the real parameters are used. The call may be
-            # inside the user's own `jit`, whose cached trace would keep the zeros for
-            # training.
+            # The probe normally feeds zeros, but feeds the real parameters if that
+            # check has failed. The call may then be inside the user's own `jit`. JAX
+            # caches that trace and would reuse it in training, with the zeros in place
+            # of the parameters.
             if not all(are_untouched):
                 return make_feed(blocks)
             return BlockFeed(

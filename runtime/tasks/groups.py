@@ -6,9 +6,11 @@ It can freeze them, give them their own optimizer, or multiply their updates by 
 
 A model's *blocks* are its repeated layers. A pattern always refers to a parameter by a
 path that has the block's number, such as `blocks/3/mlp/up/kernel`. Pipeline parallelism
-*stacks* the blocks, and keeps that parameter in one row of the array
-`blocks/mlp/up/kernel`. An array has a single optimizer, so groups can give stacked
-blocks different rates, but cannot freeze only some or give them different optimizers.
+*stacks* the blocks: it keeps this kernel of all blocks in one array, with a row for
+each block, under the path `blocks/mlp/up/kernel`. Each row's update can have its own
+factor, so groups may give stacked blocks different rates. But an array has a single
+optimizer, so groups that freeze only some stacked blocks, or give them different
+optimizers, are refused.
 """
 
 from collections.abc import Callable

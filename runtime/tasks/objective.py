@@ -4,8 +4,8 @@ Tensor and sequence parallelism leave each device with only some of the classes 
 tokens of a model's outputs. A built-in loss can work on such a shard. A user's loss
 expects whole outputs, so it gets a stand-in for the model that runs the real model on
 this device's share of the tokens, and gathers the outputs from all devices. For a
-mixture of experts, the stand-in also collects the load-balancing penalty, which is then
-added to the loss.
+mixture of experts, the stand-in also collects the load-balancing penalty, which grows
+if some experts get more tokens than others, and which is then added to the loss.
 """
 
 from collections.abc import Callable

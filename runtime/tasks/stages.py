@@ -85,9 +85,10 @@ def make_stage_parts(
     def block(params: Params, variables: Params, x: jax.Array, batch: Batch) -> Any:
         arguments = stages.find_arguments(find_model_call(loss, casts.batch(batch)))
         state = casts.params(params), variables, batch
-        # The module is built inside the function that `remat` recomputes, because such
-        # a function may not modify outside objects. The new values of the module's
-        # variables can then be returned as ordinary outputs.
+        # A block updates its variables in place, and JAX does not allow a function that
+        # `remat` recomputes to modify outside objects. The module is therefore built
+        # inside that function, which returns the variables' new values as ordinary
+        # outputs.
         y, updated = checkpoint_block(
             lambda x: run(stages.block, *state, lambda m: m(x, *arguments)), remat
         )(x)

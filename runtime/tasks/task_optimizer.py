@@ -8,9 +8,10 @@ The optimizer is put together in up to three layers:
 3. Each group's updates are multiplied by its `rate`, a factor that the scheme sets.
 
 An optimizer that the user supplies in Python is *opaque*: the scheme does not say what
-it does, and the compiler must trace it to find out. Beside the optimizer,
-`OptimizerTraits` tell the compiler what is known of it, and how to rebuild it for
-sharded parameters or other hyperparameters.
+it does, so the compiler must trace it to find out which parameters it freezes, and
+whether it works on shards. Beside the optimizer, `OptimizerTraits` tell the compiler
+what is known of it, and how to rebuild it for sharded parameters or other
+hyperparameters.
 """
 
 import functools
@@ -125,11 +126,12 @@ def make_optimizer(
 def expose_optimizer(task: Task, scheme: Scheme) -> Task:
     """Adapts a task's optimizer to the settings that need to look into it.
 
-    There are three such settings. If embedding tables are sharded by rows, the Muon
-    optimizer must update them with Adam, as it does other embeddings. If the number of
-    steps between exchanges adapts to the learning rate, the compiler needs the rate's
-    schedule. In population-based training, each member needs its own hyperparameters,
-    so they move into the optimizer's state.
+    There are three such settings. The optimizer `muon` updates most matrices by its own
+    rule, but embeddings with Adam. If the strategy `rows` shards embedding tables over
+    devices, `muon` must be told that these are embeddings. If the number of steps
+    between exchanges adapts to the learning rate, the compiler needs the rate's
+    schedule. In population-based training, all members run one compiled program but
+    need their own hyperparameters, so these become part of the optimizer's state.
     """
     rate = find_rate_schedule(scheme)
     traits = task.optimizer_traits

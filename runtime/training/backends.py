@@ -64,9 +64,10 @@ class MeshEngine(Backend):
 
     def prepare(self, batch: Batch) -> Any:
         # If embedding tables are sharded by rows, devices send each other the rows that
-        # a batch looks up, in buffers of a fixed size. A batch may need more rows than
-        # fit. Sharding the batch ahead of its step raises that error while the run can
-        # still save the earlier steps.
+        # a batch looks up, in buffers of a fixed size. A batch that needs more rows
+        # than fit causes an error when it is sharded. It is therefore sharded here,
+        # before its step begins, when the run can still save the state of the earlier
+        # steps.
         return self.core.shard(batch) if self.core.plan.tables else batch
 
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
@@ -100,8 +101,9 @@ class MeshEngine(Backend):
         if not is_resharded(saved, meta):
             return None
         program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
-        # To convert a checkpoint, its sharding must be known. That is found by planning
-        # the current model for the mesh and the parallelism of the saved scheme.
+        # The checkpoint was saved with another sharding. To convert it, that sharding
+        # must be known, so the compiler plans the current model again, with the mesh
+        # and the parallelism of the saved scheme.
         scheme = replace(
             program.scheme,
             mesh=saved_scheme.mesh,

@@ -97,8 +97,9 @@ def prepare_trials(num_devices: int, peers: Peers) -> None:
     """
     if (count := peers.num_processes) > 1:
         share_gpus(peers, num_devices // count)
-    # Each trial sets its own precision later. bf16 is passed here because it alone sets
-    # no global flag of JAX, which would carry over to all trials.
+    # Each trial sets its own precision later, but `prepare_devices` needs one now. Any
+    # other than bf16 would set a global flag of JAX, which would carry over to all
+    # trials.
     prepare_devices(num_devices, precision="bf16", num_processes=count)
 
 
@@ -125,8 +126,10 @@ def run_trial(
                 return until(session)
     except Exception as error:
         failure = as_plugin_failure(error)
-        # While a trial opens, even a missing file may be the fault of its settings,
-        # which name the files. So any expected kind of error fails only this trial.
+        # `failure` is set if the error comes from a plugin, which is the user's own
+        # Python code. While the session is being opened, even a file that a plugin
+        # cannot find may be the fault of the trial's settings, which name the files. So
+        # at that stage, any error of a plugin fails only this trial.
         if failure and session is None:
             return Outcome("failed", (), str(failure), type(failure))
         if (outcome := _blame_settings(failure or error)) is None:
@@ -139,8 +142,9 @@ def _blame_settings(error: Exception) -> Outcome | None:
     if isinstance(error, SchemeError):
         first = next(d for d in error.diagnostics if d.severity == "error")
         error = InvalidSchemeError(f"{first.code}: {first.message}")
-    # A `DataError` here comes from the settings. If data becomes unreadable during
-    # training, the loop raises a `RunError` instead.
+    # Data that becomes unreadable during training would fail every trial, but the loop
+    # reports that as a `RunError`. A `DataError` can therefore be blamed on this
+    # trial's settings.
     blamed = EndedEarlyError | InvalidSchemeError | DataError | FitError
     if not (isinstance(error, blamed) or is_out_of_memory(error)):
         return None

@@ -1,9 +1,10 @@
 """Gives the columns of each file the names that the user's scheme has for them.
 
 Files may spell a column in another case than the scheme does, as `Age` for `age`. A
-site may also have a wholly different name for it, which its description of its data
-states (`tables/description.py`). The files are not changed: each open file only gets a
-mapping from the scheme's names to its own, its `aliases`.
+site may also have a wholly different name for it. The site states such names in its
+*description*, the file that it passes with `--site-data` (`tables/description.py`). The
+files are not changed: each open file only gets a mapping from the scheme's names to its
+own, its `aliases`.
 """
 
 import collections
@@ -45,7 +46,8 @@ def unify_names(
                 aliases[renamed[name]] = name
             elif (folded := fold_name(name)) in taken:
                 # The site's description gives this name to another column, so the
-                # file's own column of that name is hidden.
+                # file's own column of that name gets no alias, and the scheme cannot
+                # use it.
                 continue
             elif counts[folded] == 1:
                 # The name is respelled only if no other column of the file differs from

@@ -29,7 +29,8 @@ def iter_pieces(
     Args:
         block: The block to read. A block that is small or not exact is yielded whole.
         columns: All columns that will be read from the pieces.
-        width: How many numbers a row has, which decides the rows in a piece.
+        width: How many numbers a row has. A piece gets as many rows as fit into
+            `PIECE_VALUES` numbers, and at least one.
     """
     file, size = block.file, max(PIECE_VALUES // max(width, 1), 1)
     stored = list(file.find_stored(columns).values())

@@ -67,8 +67,9 @@ class Reading(NamedTuple):
             free text (`ColumnType.kind`).
         forms: For each column that could be read in two ways, the chosen one: its
             decimal mark, or the order of day and month.
-        is_described: Whether a site's own description renamed or converted columns.
-            This field is saved only if it is true.
+        is_described: Whether columns were renamed or converted as the site's
+            *description* says, the file that it passes with `--site-data`. This field
+            is saved only if it is true.
     """
 
     dialects: Sequence[Sequence[Any]] = ()
@@ -123,8 +124,8 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
     )
     inputs = [name for name in inputs if name != config.key and not config.text]
     # If a column has several uses, a later assignment to `uses` overrides an earlier
-    # one. Numeric uses come last, because a column that is read as numbers can still
-    # serve as names, but not the reverse.
+    # one. Numeric uses come last, because numbers can still be compared as names,
+    # whereas a column that is read as names cannot be computed with.
     uses = dict.fromkeys(tested, "name") | _list_ranges(config)
     uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
@@ -188,8 +189,8 @@ def open_new_rows(
 
     `numbers` and `names` are the model's numeric and categorical input columns. The new
     files may have another separator or decimal mark than those of training. Their own
-    contents therefore decide first, and `saved` settles only what is ambiguous, such as
-    `1,234`.
+    contents therefore decide first. The choices of training, in `saved`, matter only
+    for a column that can be read in two ways, as `1,234` can.
 
     Returns:
         The blocks with `numbers` converted, and the same blocks with text as written.
@@ -340,7 +341,8 @@ def _has_labels(block: RowBlock, name: str) -> bool:
 def _refuse_clocks_among_dates(blocks: Sequence[RowBlock], name: str) -> None:
     """Refuses a time of day such as `14:30` in a column that also has dates.
 
-    Having no date, it would sort before all other rows when the latest are held out.
+    The `time` column orders the rows, so that the latest can be held out. A value
+    without a date would count as earlier than all dates, wherever its row belongs.
     """
     clock, has_dates = None, False
     for block in blocks:

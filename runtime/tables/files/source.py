@@ -86,7 +86,8 @@ class TableFile(NamedTuple):
         is_exact: Whether the file is read for learning by sums, which takes float64 and
             reads in pieces (`pieces.py`).
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
-        described: The columns whose name, codes or unit a site has described.
+        described: The columns that a site renames, recodes or converts to another unit,
+            as its `--site-data` file says.
     """
 
     path: Path
@@ -110,7 +111,7 @@ class TableFile(NamedTuple):
 
     @property
     def has_cohort(self) -> bool:
-        """Whether rows are chosen and weighted as in a statistical study.
+        """Whether a row of weight n counts as n rows, with the rules that go with it.
 
         A row of weight 0 is then left out, and column means are weighted. A regression
         also leaves out a row whose category is missing (`rows/cohort.py`). This holds
@@ -132,8 +133,9 @@ class TableFile(NamedTuple):
     def list_missing(self, name: str, default: tuple[str, ...]) -> tuple[str, ...]:
         """Returns the texts that mean a missing value in a column.
 
-        The list is empty for a column whose site-specific codes are translated, since
-        the translation has already made its missing values null.
+        They are `default`, unless the site's `--site-data` file has an entry for the
+        column, whose own list then applies. If that entry also translates codes, the
+        result is empty, since the translation has already made the missing values null.
         """
         if (term := self.described.get(name)) is None:
             return default
@@ -200,9 +202,10 @@ class RowBlock(NamedTuple):
         stored = self.file.find_stored(columns)
         with as_data_error(f"{path} cannot be read", READ_ERRORS):
             table = reader.read(self.position, list(stored.values()))
-            # A block's checksum is taken at its first read, so it cannot reveal an
-            # earlier change. The file's size and mtime can. They are compared after the
-            # read, to catch a write during it too.
+            # A run notices changed data by a checksum of each block. That is taken at
+            # the block's first read, and so misses a change between the opening of the
+            # file and that read. The file's size and mtime reveal such a change. They
+            # are compared after the read, to catch a write during it too.
             has_changed = opened_stat is not None and opened_stat != stat_file(path)
         num_stored = self.num_rows if self.kept is None else len(self.kept)
         if has_changed or table.num_rows != num_stored:
@@ -215,8 +218,9 @@ class RowBlock(NamedTuple):
             if name in stored:
                 column = table[stored[name]]
             else:
-                # The column comes from a partition directory, or is a key that this
-                # file of JSON Lines omits.
+                # The file does not store this column. Either its value is in the name
+                # of a partition directory, or it is a field that no line of this JSON
+                # Lines file has, and is then null.
                 value = constants.get(name, pa.scalar(None))
                 column = pa.chunked_array([pa.repeat(value, num_stored)])
             if isinstance(column.type, pa.BaseExtensionType):
@@ -253,7 +257,8 @@ class RowBlock(NamedTuple):
         row = self.first_row + int(row)
         if self.file.sheet_rows:
             return f"{path}, row {self.file.sheet_rows[row]:,}"
-        # If the file has been removed since, the row's number replaces the line's.
+        # Finding the line means reading the file again. If that fails, as for a file
+        # that has been removed, the message gives the number of the row.
         with contextlib.suppress(*READ_ERRORS):
             if dialect and (line := find_line(path, dialect, row)):
                 return f"{path}, line {line:,}"
@@ -297,8 +302,9 @@ def open_blocks(
         DataError: If no file matches or a file is unreadable.
     """
     paths = find_table_files(root, pattern)
-    # Large text files are cached on disk as Arrow. The size of all text files together
-    # decides that, because all uncached text stays in memory.
+    # Parsed text stays in memory unless it is cached on disk as Arrow. Many small files
+    # fill the memory as one large file does, so all are cached if their total size
+    # exceeds `MAX_UNCACHED_BYTES`.
     text_bytes = sum(
         path.stat().st_size
         * (TYPICAL_COMPRESSION if path.suffix.lower() in COMPRESSIONS else 1)

@@ -26,8 +26,8 @@ from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, 
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
 MAX_ROW_BYTES = 64 * 2**20
-# A spreadsheet often ends with a row of totals, which is not an example. It is sought
-# among this many last rows, since a row of means or a note may follow it.
+# A spreadsheet often ends with a row of totals, which is not an example and is refused.
+# It is sought among this many last rows, since a row of means or a note may follow it.
 MAX_SUMMARY_ROWS = 3
 TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt):?", re.IGNORECASE)
 NUMBER = re.compile(r" *-?\d+([.,]\d+)?\s*")
@@ -179,8 +179,9 @@ def parse_csv(part: Part) -> pa.Table:
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: mend or delete it, or set `separator`, `header` or `quotes`",
         ) from error
-    # In a file with one free text on each line, an empty line is kept as a row, so that
-    # the predictions match the lines one to one.
+    # In a file with one free text on each line, an empty line is kept as a row.
+    # `diamondc predict` gives one prediction for each row, so its n-th prediction then
+    # belongs to the file's n-th text, even after an empty one.
     if dialect.separator == UNSPLIT:
         return table.rename_columns(list(dialect.columns))
     table = _drop_rows(table, [""] * len(names))
@@ -207,10 +208,12 @@ def _drop_rows(table: pa.Table, cells: Sequence[str]) -> pa.Table:
 def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
     """Refuses a quoted value that is really several rows between two stray quotes.
 
-    Such a value has `columns - 1` separators for each line break, as whole rows do.
-    Real text could have that by chance, so the row is also split again without regard
-    to the quotes. It is refused only if every resulting row has numbers in the columns
-    in which the parsed row has them.
+    A stray quote in one row and another in a later row make all that lies between them
+    one value, so those rows would silently be lost. Such a value has `columns - 1`
+    separators for each line break, as whole rows do. Real text could have that by
+    chance, so a second test splits the row again as if it had no quotes. The value is
+    refused only if every resulting row has numbers in the columns in which the parsed
+    row has them.
     """
     separator, width = part.dialect.separator, table.num_columns
     for index, column in enumerate(table.columns):

@@ -1,9 +1,10 @@
 """Converts a column from a site's own codes and units to those of the scheme.
 
 All sites share one scheme, but a site may code sex as 1 and 2 where the scheme has `f`
-and `m`, or measure in pounds. The site's description of its data
-(`tables/description.py`) has a `SiteColumn` for each such column. `RowBlock.read`
-applies these functions whenever it reads such a column.
+and `m`, or measure in pounds. The site states that in its *description*, the file that
+it passes with `--site-data` (`tables/description.py`), which has a `SiteColumn` for
+each such column. `RowBlock.read` applies these functions whenever it reads such a
+column.
 """
 
 from collections.abc import Callable
@@ -53,9 +54,10 @@ def replace_codes(
     if not term.codes:
         if not (term.missing_values and is_text(column.type)):
             return column
-        # A filter makes the missing values null here, and not `if_else`, which would
-        # lose the order that a dictionary column declares for its values. A regression
-        # takes the first of them as its baseline.
+        # A categorical column in Arrow's dictionary type may store an order of its
+        # values, and a regression compares all other values with the first. `if_else`
+        # would lose that order, so the missing values are made null by a filter, which
+        # keeps it.
         mask = pc.if_else(names.strip(column).is_null(), None, True)
         return column.filter(mask, null_selection_behavior="emit_null")
     if pa.types.is_floating(column.type):

@@ -55,8 +55,8 @@ class Verdict(NamedTuple):
     def count_left_out(self, rows: Mask | slice) -> Counter[str]:
         """Counts how many of `rows` fail a condition, and how many others have a gap.
 
-        The keys are those under which a run reports its numbers of rows
-        (`data/sites/flow.py`).
+        The two counts are named `filtered_out` and `incomplete`, as in a run's report
+        of how many rows it has left out and used (`data/sites/flow.py`).
         """
         fails = np.asarray(self.failures.any(axis=0))
         masks = {"filtered_out": fails, "incomplete": self.has_gap & ~fails}
@@ -164,8 +164,10 @@ def drops_categories(config: Table, model: object) -> bool:
     """Returns whether `missing = mean` leaves out rows whose category is missing.
 
     That setting fills in missing numbers with their mean, and encodes a missing
-    category as all zeros. A regression encodes a column's first value, its baseline, in
-    the same way, and would confuse the two. It therefore drops such rows.
+    category as all zeros. A regression also encodes a column's first value as all
+    zeros, since that is the baseline with which it compares the others. A missing
+    category would thus silently count as the first value, so a regression drops such
+    rows.
     """
     return config.missing == "mean" and find_model_entry(model).has_references
 
@@ -177,9 +179,9 @@ def find_unmatched(
 
     The scheme names values in `among` conditions, which list what a column may contain,
     and in `event_class`, the value that marks an event in survival data. The errors are
-    not raised here, because another site may have the value. The keys of the result
-    number the values in the same way at all sites, so that sites can compare what they
-    lack.
+    not raised here, because another site may have the value. Each message is stored
+    under the position of its value among all that the scheme names. These positions are
+    the same at all sites, so the sites can find out whether all of them lack a value.
     """
     config, errors = cohort.config, list[str | None]()
     for each in config.where:
@@ -202,8 +204,9 @@ def _seek_values(
     """Yields for each of `values` an error message if no row has it, or else None.
 
     It also warns of a text that fails to match a value only because of its case. In
-    survival data, every value but the event's counts as censored, so it warns if there
-    are several of those: one may really mean "missing".
+    survival data, a row with any other value than `event_class` counts as *censored*,
+    which means that its observation ended without the event. If the column has several
+    such values, another warning is given, since one of them may really mean "missing".
     """
     columns = (read_strings(block.read_column(name)).unique() for block in blocks)
     names = pa.chunked_array(columns).unique().drop_null().to_pylist()

@@ -25,9 +25,10 @@ EPOCH = datetime.date(1970, 1, 1)
 def mark_failures(block: RowBlock, condition: Within | Among) -> Mask:
     """Returns a mask of the rows that fail a condition.
 
-    As with R's `%in%`, a missing value is not among any listed values. Whether it lies
-    in a range is unknown, so it is not marked as failing `within`. The caller must drop
-    or refuse that row for its missing value.
+    A missing value is not among any listed values, so its row fails `among`, unless
+    `exclude` reverses the condition. Whether a missing value lies in a range is
+    unknown, so its row is not marked as failing `within`. The caller must drop or
+    refuse that row for its missing value.
     """
     if isinstance(condition, Among):
         is_among = mark_values(block, condition.column, condition.values)

@@ -20,9 +20,10 @@ from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
 ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
-# A total is larger than its summands. To save time, a whole column is therefore added
-# up only if its last value is the largest of the last `NUM_LAST_ROWS`, and only the
-# first `NUM_FIRST_COLUMNS` numeric columns are tried.
+# A last row of totals is recognized by adding up the rows above it, which means reading
+# a whole column. A total is normally larger than its summands, so that is done only if
+# the column's last value is the largest of the last `NUM_LAST_ROWS`. Only the first
+# `NUM_FIRST_COLUMNS` numeric columns are tried.
 NUM_LAST_ROWS, NUM_FIRST_COLUMNS = 1000, 8
 MIN_SUMMANDS = 3
 

@@ -167,8 +167,10 @@ class ExampleReader:
                 loss,
                 sys.maxsize if self.is_exact else stats.num_rows,
             )
-            # Learning by sums numbers only the classes that occur, since a class
-            # without rows would have no finite coefficients.
+            # For gradient descent, the targets 0 and 3 give four classes, of which two
+            # have no rows. Learning by sums numbers only the classes that occur. It
+            # could not fit a class without rows, whose score would have to fall without
+            # end to reach a probability of 0.
             if self.is_exact:
                 self.class_encoding = ClassEncoding(len(targets), targets)
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
@@ -271,14 +273,17 @@ class ExampleReader:
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = read_features(piece, layout), self._read_targets(piece)
-            # The checksum covers the raw values, because the imputed and scaled ones
-            # would also change with the other blocks.
+            # A block's checksum reveals whether its data changes during the run. It
+            # covers the raw values. Imputed and scaled values depend on the means of
+            # the whole table, so a change in one block would alter the checksums of
+            # all.
             if not self.is_exact:
                 raw = b"\0".join(text.read(piece)) if text else numbers.data
                 check(raw, targets.data)
             elif not is_checked:
-                # Sums of the values' bits serve as the checksum, since a CRC would take
-                # as long as decoding the block.
+                # The values' bits are added up as integers, and only those sums are
+                # checksummed, since a CRC of all values would take as long as decoding
+                # the block.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
             is_finite = is_checked and config.missing != "mean"
@@ -287,9 +292,9 @@ class ExampleReader:
             batch |= self._roles.read(piece, block_index, rows)
             if config.weight:
                 weights = read_weights(piece, config.weight)
-                # The rows' weights are scaled to a mean of 1 over the training set. The
-                # loss can then average over a batch without dividing by the batch's
-                # total weight.
+                # The rows' weights are scaled to a mean of 1 over the training set. A
+                # batch's total weight is then its number of rows on average, so the
+                # loss can divide by that number and need not add up the weights.
                 mean_weight = stats.total_weight / stats.num_train
                 batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
             yield batch, is_held_out[rows]

@@ -58,10 +58,10 @@ def fold_stats(
                     )
                     log(warning)
             column = fold_column(config, name, pa.chunked_array([levels[name]]))
-            # `OTHER` is listed even if no row has it, so that the list does not reveal
-            # whether the site has rare values. Learning by sums lists it only if it
-            # occurs, since a value without rows has no coefficient that could be
-            # fitted.
+            # A column's list of values is sent to other sites. It has `OTHER` even if
+            # no row does, so that it does not reveal whether this site has any of the
+            # merged values. Learning by sums lists `OTHER` only if it occurs, since no
+            # coefficient can be fitted for a value without rows.
             always = () if is_exact else (OTHER,)
             levels[name] = tuple(sorted({*column.to_pylist(), *always}))
     return stats._replace(categories=tuple(levels.values()))

@@ -119,7 +119,8 @@ class InputEncoder(NamedTuple):
                 matrices.append(_hash_categories(name, column)[:, None])
                 continue
             codes = pc.index_in(column, value_set=pa.array(values, pa.string()))
-            # Missing and unseen values get the code -1, and hence a row of zeros.
+            # A value that is missing or that training never saw gets the index -1, for
+            # which `expand` leaves all of the column's one-hot inputs at zero.
             matrices.append(codes.fill_null(-1).to_numpy().astype(np.float32)[:, None])
         # Without categories the matrix is returned as it is, which saves a copy.
         return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
@@ -183,9 +184,10 @@ class InputEncoder(NamedTuple):
             row, feature_index = np.argwhere(is_refused)[0]
             name = self.layout.find_column(feature_index)
             raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
+        # A missing value that was not refused is replaced by the mean of its column.
         # Under `missing = drop`, training has left out the rows with missing values,
-        # and there may be no means. Rows to predict can still have such values, but
-        # their predictions are discarded, so any filler will do.
+        # and may have computed no means. Rows to predict can still have such values,
+        # but their predictions are discarded, so any filler will do.
         means = np.array(self.stats.means or 1.0, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 
@@ -256,7 +258,8 @@ def read_new_rows(
             column = block.read_column(name)
             is_typed, column = not is_text(column.type), read_strings(column)
         known = {value: value for value in vocabularies[name]}
-        # A stored number 1 also matches a category that training knew as `1.0`.
+        # If the file stores this column as numbers and not as text, its 1 has no
+        # spelling of its own. It then also matches a value that training knew as `1.0`.
         if is_typed:
             known = {guess_name(v) or v: v for v in known if v} | known
         is_format_1 = name not in kinds

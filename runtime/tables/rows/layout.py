@@ -31,7 +31,8 @@ from diamond.runtime.tables.files.columns import (
 from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout
 
-# The number of classes is limited, since each class adds one output to the model.
+# A target with more classes than this is refused, since each class adds one output to
+# the model.
 MAX_CLASSES = 100_000
 
 
@@ -168,8 +169,8 @@ def _choose_numeric_inputs(
     if config.text is not None:
         return []
     # Columns with a role, such as the patient ID that groups rows or the date that
-    # orders them, are inputs only if `inputs` names them, since a model would memorize
-    # them.
+    # orders them, are inputs only if `inputs` names them, since a model could use them
+    # to memorize single rows.
     reserved = {target, *roles.values(), *categories}
     if is_listed(config.inputs):
         matches = match_columns(config.inputs, kinds, "inputs")

@@ -3,8 +3,9 @@
 The column is a categorical input, or a target with classes. The order matters to a
 regression, which compares every level with the first, the *reference*. The levels that
 the scheme's `levels` setting lists come first. Next come the levels for which a file
-stores an order, as it does for an R factor or a pandas categorical. Then come numbers
-by their value, and last all other names in the order of the alphabet.
+stores an order, as it does for a categorical column that pandas or R has written. (R
+calls such a column a *factor*.) Then come numbers by their value, and last all other
+names in the order of the alphabet.
 """
 
 import graphlib
@@ -43,9 +44,10 @@ def list_declarations(
     ):
         if not pa.types.is_dictionary(dtype := block.file.find_type(name)):
             continue
-        # Unless the type is marked as ordered, only pandas and R store an order that
-        # the user chose. Other writers list the values as they occur, so their order is
-        # ignored.
+        # Arrow's dictionary type lists a column's values in some order. That order
+        # counts if the type is marked as ordered, or if pandas or R wrote the file,
+        # since these store the order that the user chose. Other writers list the values
+        # as they occur, so their order is ignored.
         is_factor = {b"pandas", b"r"} & {*(block.file.reader.schema.metadata or ())}
         if not (dtype.ordered or is_factor):
             continue

@@ -12,7 +12,8 @@ of that sequence.
 A lane interleaves W blocks at a time. Each block's rows are shuffled and split into W
 *pieces*. The lane hands out its rows in buffers called *ticks*. Tick t shuffles
 together the first piece of block t, the second piece of block t - 1, and so on.
-Advancing a tick thus reads one new block, and seeking reads W:
+Going on to the next tick thus reads one new block, whereas a jump to an arbitrary tick
+reads W blocks:
 
     tick      0     1     2     3
     block 0   1st   2nd   3rd
@@ -116,8 +117,10 @@ class BlockOrder:
         by_stratum = np.argsort(strata, kind="stable")
         blocks, strata = blocks[by_stratum], strata[by_stratum]
         ranks = np.arange(num_blocks) - np.searchsorted(strata, strata)
-        # A stratum's successive blocks go to successive lanes, but always to the same
-        # one of the W places in a lane's interleaving. Each thus starts about when the
+        # A lane reads its blocks in sets of W, and a block's *slot* is its position
+        # within its set. A stratum's first block goes into the first set of some lane,
+        # its second into the second set of the next lane, and so on, always in the same
+        # slot. A block is in use for W ticks, so each starts about when the stratum's
         # previous one ends, and the stratum has one block in use at a time.
         order = self._permute(num_strata, EPOCH_LEVEL, epoch, index=1)
         slots, lanes = np.divmod(order[strata], num_lanes)

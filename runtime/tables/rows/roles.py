@@ -1,10 +1,12 @@
 """Reads the columns that a statistical model needs besides inputs and target.
 
-In survival data, the *event* column says whether a row's time ended with the event or
-was censored, which means that observation ended first. An *offset* is added to a
-regression's linear predictor, and an *exposure*, such as a time at risk, is added as
-its logarithm. Rows of one *cluster*, such as one patient, count as dependent in the
-standard errors.
+In survival data, the target is how long a row was observed. The *event* column says
+whether that time ended with the event of interest, such as a death, or was *censored*,
+which means that observation ended first. An *offset* is a column that a regression adds
+to its weighted sum of the inputs, without fitting a coefficient for it. An *exposure*,
+such as the years for which a patient was observed, is an offset of which the logarithm
+is taken first. A *cluster* is a group of related rows, such as those of one patient,
+which the standard errors do not treat as independent.
 
 The module also refuses values that their role rules out, such as a negative time.
 """

@@ -35,11 +35,12 @@ from diamond.runtime.tables.rows.layout import MAX_CLASSES, read_features
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
 Mask = NDArray[np.bool_]
-# To hold out the latest rows, the times are sorted to find a threshold. A table with
-# more rows than this is subsampled for that.
+# To hold out the latest rows, the times are sorted to find a threshold. If a table has
+# more rows than this, only evenly spaced ones are sorted, so the held-out fraction is
+# approximate.
 MAX_TIMESTAMPS = 10_000_000
-# A column's distinct values are limited, since each category adds one input to the
-# model.
+# A categorical column with more distinct values than this is refused, since each value
+# adds one input to the model.
 MAX_CATEGORIES = 10_000
 # This higher limit replaces `MAX_CATEGORIES` for a model that takes each category as
 # one index, and not as one-hot inputs.
@@ -222,8 +223,10 @@ def _scan_block(
     counts = shares.sum(axis=0).astype(np.float64)
     numbers = np.where(is_finite, numbers, 0)
     means = (shares * numbers).sum(axis=0) / np.where(counts, counts, 1)
-    # The mean of a constant column must be exact. Otherwise subtracting it would leave
-    # a rounding error, which a regression would treat as a real input.
+    # The computed mean of a constant column may be off by a rounding error. The
+    # column's standard deviation would then be tiny and not 0, and scaling would
+    # enlarge that error into what looks like a real input to a regression. Such a
+    # column's mean is therefore set to its one value.
     if for_sums:
         lowest = numbers.min(axis=0, where=is_finite, initial=np.inf)
         highest = numbers.max(axis=0, where=is_finite, initial=-np.inf)

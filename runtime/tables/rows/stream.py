@@ -3,8 +3,9 @@
 `BlockOrder` defines the shuffle and this module performs the reads. Each batch is split
 into *lanes*, row ranges that are fed by different blocks. A lane's rows arrive in
 *ticks*: shuffled buffers that hold one *piece* from each of several blocks. A block's
-*age* is the number of ticks since it was first used, and a tick takes the block's piece
-of that number. While one tick is consumed, a thread pool loads the next.
+*age* is the number of ticks since it was first used, and says which of its pieces a
+tick takes: the first at age 0, the second at age 1, and so on. While one tick is
+consumed, a thread pool loads the next.
 """
 
 import functools
@@ -35,8 +36,8 @@ from diamond.runtime.tables.rows.inputs import InputEncoder
 from diamond.runtime.tables.rows.layout import count_row_bytes
 from diamond.runtime.tables.rows.order import BlockOrder
 
-# About this many held-out examples are evaluated at most, which is enough to measure an
-# accuracy to about 0.2%.
+# If a table has more held-out rows than this, only about this many are evaluated. That
+# is enough to measure an accuracy to about 0.2%.
 MAX_HELD_OUT = 100_000
 # The held-out examples form one array, in which one-hot categories can be very wide. If
 # the one-hot columns would take more bytes than this, fewer rows are evaluated.
@@ -226,9 +227,9 @@ class _LaneReader:
         # Adjacent ticks share most blocks. The lock keeps two ticks that load at the
         # same time from both reading them.
         with self._lock:
-            # The pieces of blocks that this tick does not use are dropped before any is
-            # read. A new epoch replaces every block, and would otherwise double the
-            # memory.
+            # The cached pieces of blocks that this tick does not use are dropped before
+            # new blocks are read. A new epoch replaces all of the lane's blocks at
+            # once, so keeping the old pieces until then could double the memory.
             self._pieces = {key: self._pieces.get(key, {}) for key in keys}
             for age, key in enumerate(keys):
                 if age not in self._pieces[key]:

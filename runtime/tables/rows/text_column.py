@@ -30,9 +30,10 @@ from diamond.runtime.tables.files.source import RowBlock, count_rows
 # The tokenizer needs many times the memory of its texts, so it gets only this many at
 # once.
 TEXTS_PER_CALL = 256
-# The model takes a limited number of tokens, so at first only the *head* of a long text
-# is tokenized, which is the end that the model keeps. The head has this many characters
-# for each token that the model takes.
+# The model takes a limited number of tokens, so tokenizing all of a long text would be
+# wasted. At first only its *head* is tokenized: its beginning, or its end if the
+# tokenizer cuts texts on the left. The head has this many characters for each token
+# that the model takes.
 HEAD_CHARACTERS = 32
 # Python needs about this many bytes for a text, besides its characters.
 OBJECT_BYTES = 48
@@ -80,9 +81,10 @@ class TextColumn(NamedTuple):
                 part = [text.decode() for text in texts[start : start + TEXTS_PER_CALL]]
                 heads = encode([text[head] for text in part])
                 for text, encoding in zip(part, heads, strict=True):
-                    # Cutting a text may change the tokens near the cut. If the head has
-                    # less than twice the tokens that the model takes, those might reach
-                    # the model, so the whole text is tokenized.
+                    # Cutting a text may change the tokens near the cut. That does no
+                    # harm if the head has at least twice the tokens that the model
+                    # takes, since those near the cut are then discarded. Otherwise the
+                    # whole text is tokenized.
                     is_short = len(text) > size and len(encoding) < 2 * self.length
                     yield encode([text])[0] if is_short else encoding
 
@@ -147,8 +149,8 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
         tokenizer.encode_special_tokens = bool(settings.get("split_special_tokens"))
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    # The tokenizer's random dropout is turned off, since a step must get the same batch
-    # again when a run resumes.
+    # A BPE tokenizer with `dropout` splits words at random. That is turned off, since a
+    # step must get the same batch again when a run resumes.
     if hasattr(tokenizer.model, "dropout"):
         tokenizer.model.dropout = None
     if (room := folder.length - tokenizer.num_special_tokens_to_add(False)) < 1:

@@ -57,33 +57,41 @@ def disclose(table: ScannedTable) -> Scan:
     """Returns what other sites need of this table to encode their rows alike.
 
     Raises:
-        DataError: If the targets are not valid classes. The error comes before the scan
-            is made, because a scan lists every distinct target, and would send out
-            measurements that were mistaken for classes.
+        DataError: If the loss needs classes, but the targets cannot be classes, as
+            fractions such as 36.6 cannot. The scheme has then probably chosen a
+            classification loss for a measurement. This is checked first, because a scan
+            lists every distinct target, and would send those measurements to the other
+            sites.
     """
     targets = tuple(target for target, _ in table.stats.target_counts)
     if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
         raise DataError(f"the target `{table.layout.target}` is not finite")
     if table.has_probabilities:
-        # These three stand-ins tell others that the targets are probabilities, and hide
-        # the real values.
+        # Each target is a probability, which may belong to a single row. The scan lists
+        # these three stand-ins instead, from which other sites see only that the
+        # targets are probabilities.
         targets = (0.0, 0.5, 1.0)
     elif len(targets) > 2:
-        # This call only checks that the targets are valid classes. A site with one or
-        # two distinct targets skips it, since the classes of other sites may make them
-        # valid. A class index must be below the number of rows of all sites, which is
-        # not known yet, so no bound is passed.
+        # This call is made only for the error that it raises if the targets cannot be
+        # classes. It is skipped for one or two distinct targets, since
+        # `binary_cross_entropy` takes any two values as its classes, and this site may
+        # have rows of only one of them. All targets are checked again after merging.
+        # Only that later check refuses a class index that implies more classes than
+        # there are rows, since it needs the rows of all sites. `sys.maxsize` turns that
+        # test off here.
         choose_class_encoding(
             table.layout.target, targets, table.options.loss, sys.maxsize
         )
-    # The count of a class is capped at 1, so that its size stays at the site. That
-    # still suffices to warn of a class on which no site trains.
+    # For each class, the scan says only whether this site has training rows of it (1)
+    # or only held-out rows (0), so that the size of the class stays at the site. If the
+    # sum over all sites is 0, the user is warned that the class cannot be learned.
     counts = dict(table.stats.target_counts)
     is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
     stats = table.stats._replace(target_counts=is_trained)
     scan = Scan(table.layout, stats, Remarks(list(table.unmatched), table.declarations))
-    # The profile has the columns' rough means, by which sites compare their units. They
-    # have no noise, so a run with differential privacy does not send them.
+    # The profile has the columns' rough means, by which sites compare their units. No
+    # noise is added to these means, so they would break the guarantee of a run with
+    # differential privacy, which therefore sends no profile.
     if table.options.is_private:
         return scan
     if not table.is_large:
@@ -104,7 +112,8 @@ def agree(
 
     `tables` has the tables of the local sites. `values` has the JSON of each site's
     scan, or None for a site that is absent. `is_whole` says that these scans cover the
-    rows of all sites.
+    rows of all sites. Only then is it an error if the scheme names a value that no scan
+    has.
     """
     scans = {site: to_scan(value) for site, value in enumerate(values) if value}
     layout = scans[min(scans)].layout
@@ -113,9 +122,10 @@ def agree(
 
     def open_site(site: int, log: LogFn) -> Dataset:
         table = tables[site]
-        # The scheme names these values, and no row of this site has them. That is only
-        # a warning, since other sites may have them, but it can mean that this site
-        # spells them differently.
+        # `unmatched` has a message for each value that the scheme names, as in a
+        # condition on rows, and that no row of this site has. Here that is only a
+        # warning, since other sites may have the value, but it can mean that this site
+        # spells it differently.
         for error in table.unmatched.values():
             table.options.log(as_warning(f"at site {site}, {error}"))
         return table.open(log, stats)
@@ -145,9 +155,10 @@ def _merge_sites(
         table: The table of a local site.
         scans: The scan of each site that takes part.
         is_whole: Whether the scans cover the rows of all sites.
-        is_masked: Whether the scheme has masked sums. The means and variances are then
-            computed from exact totals as in `moments.py`, so that a simulation gives
-            the same bits as real sites.
+        is_masked: Whether the scheme has masked sums. Real sites then learn only the
+            totals of their sums, which they compute as fractions without rounding
+            (`tables/sites/moments.py`). The means and variances are here derived in the
+            same way, so that a simulation gives the same bits.
 
     Raises:
         DataError: If the sites have different columns, or the scheme names a value that
@@ -233,8 +244,9 @@ def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Intege
 def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
     """Refuses a group of dependent rows, such as a patient's, that spans two sites.
 
-    Each site would count its part as an independent cluster, and the clustered standard
-    errors would be wrong.
+    Clustered standard errors treat each such group, or *cluster*, as one independent
+    observation. Each site would count its part of the group as a whole one, so the
+    standard errors would be wrong.
     """
     own = [np.unique(clusters[site.train_rows]) for site in data.datasets.values()]
     if np.bincount(np.concatenate(own)).max() > 1:

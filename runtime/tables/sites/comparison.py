@@ -6,7 +6,8 @@ distinct values), *scale* (its mean and standard deviation) and share of missing
 for all sites side by side, and reports the differences. It uses only the *scans*, which
 are the statistics that sites have told each other (`tables/scans.py`). A *grave*
 difference suggests that the column means something else at one site (`meanings.py`) and
-stops a new run. Other differences only cause warnings.
+keeps a new run from starting, or makes a coordinator turn that site away. Other
+differences only cause warnings.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -119,9 +120,10 @@ def compare_sites(
 ) -> tuple[list[Difference], list[Difference]]:
     """Logs the sites' columns side by side, and warns of mild differences.
 
-    The result is the grave differences, which the caller must act on, and the mild
-    ones. Both leave out the columns for which the user has accepted differences, in the
-    table's `may_differ` setting.
+    The result is two lists: the grave differences and the mild ones. Nothing is logged
+    or raised for the grave ones, so the caller must report them and decide whether
+    training may start. Both leave out the columns for which the user has accepted
+    differences, in the table's `may_differ` setting.
     """
     columns = tabulate(dict(sorted(scans.items())))
     patterns = getattr(config, "may_differ", ())
@@ -180,8 +182,9 @@ def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
         for site, own in by_site.items()
     }
     # Of two sites in conflict, the one that conflicts with fewer sites is taken to be
-    # right. A tie goes to the site with the lower index. Sites that have sent a scale
-    # rank before those that have not.
+    # right. A tie goes to the site with the lower index. The sites are ranked in this
+    # way, except that those which have sent a scale come first. A site has a grave
+    # difference if it conflicts with an earlier one that has none.
     ranking = sorted(by_site, key=lambda x: (not by_site[x].scale, len(rivals[x])))
     admitted: list[int] = []
     for site in ranking:

@@ -7,10 +7,11 @@ discloses:
 
 1. its column names and a hash of each key,
 2. any column that all parties need, such as the target, for the common keys,
-3. a description of its input features and the digests of its files.
+3. the number of its input features and the digests of its files.
 
-Input values are never sent, and column means and categories stay in a local file. The
-result is an inner join, in the row order of the party that holds the target.
+Input values are never sent. If the parties run in separate processes, their column
+means and categories stay in a local file too. The result is an inner join, in the row
+order of the party that holds the target.
 """
 
 import dataclasses
@@ -145,7 +146,7 @@ class PartyFiles(NamedTuple):
 
 
 class _EncodedParty(NamedTuple):
-    """The description of its encoded features that a party sends in round 3."""
+    """What a party tells the others in round 3, once it has encoded its features."""
 
     width: int
     file_digests: dict[str, str]
@@ -239,7 +240,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
     datasets, disclosed = parties.run_round(
         encode_party, " (rows numbered in target order)"
     )
-    # The descriptions were sent as JSON lists, so their fields get their names back.
+    # Each `_EncodedParty` was sent as a JSON list, and is rebuilt from it.
     encoded = [_EncodedParty(*fields) for fields in disclosed]
 
     # A party whose means and categories must stay private saves them in a local file,
@@ -387,9 +388,10 @@ def _select_party_columns(
 
     inputs = match_local(config.inputs, "inputs")
     categories = match_local(config.categories, "categories")
-    # A party uses all its columns only if the scheme lists no inputs at all, so the
-    # test is on `config.inputs`. The local `inputs` is also empty if the scheme's
-    # patterns match only other parties' columns.
+    # If the scheme lists no inputs, a party uses all its columns. The test is on
+    # `config.inputs` and not on the local `inputs`, which is also empty if the scheme
+    # lists only other parties' columns. The party must not use all of its own in that
+    # case.
     selection = {*inputs, *categories} if config.inputs else set(column_names[party])
     selection -= {config.key, *shared}
     columns = [name for name in column_names[party] if name in selection]

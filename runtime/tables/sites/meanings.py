@@ -62,9 +62,11 @@ def have_other_units(a: Scale, b: Scale) -> bool:
     (low, narrow), (high, wide) = sorted((a, b), key=lambda x: math.hypot(*x))
     if not (narrow and wide):
         return False
-    # A change of unit multiplies the values and their spread by the same factor. Only a
-    # large factor counts, since a small one may come from another population. A
-    # temperature is also shifted, so the final test tries the conversions from Celsius.
+    # A change of unit multiplies the size of the values (`factor`) and their standard
+    # deviation (`stretch`) by the same number. Only a large number counts, since a
+    # small one may come from another population. A change between units of temperature
+    # also shifts the values. So if the means are far apart (`gap`), the final test
+    # checks whether a conversion from Celsius maps one onto the other.
     factor, stretch = math.hypot(high, wide) / math.hypot(low, narrow), wide / narrow
     gap = abs(high - low) / (narrow + wide)
     if min(factor, stretch) >= 25 or (factor >= 8 and 0.5 < factor / stretch < 2):

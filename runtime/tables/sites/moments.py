@@ -1,12 +1,12 @@
 """Converts the means and variances of a table to sums that add up over sites.
 
 Under *masked sums*, a form of secure aggregation, nobody sees the numbers of one site,
-but only their totals over all sites. A site therefore sends its *scan*
-(`tables/scans.py`) with its *moments*, the counts, means and variances of the features,
-set to zero, and contributes each feature's count, sum and sum of squares to a masked
-total. The totals give the mean and the variance of all rows. The sums are exact
-fractions, because the variance is the mean square minus the squared mean, and in
-floating point that subtraction could lose most digits.
+but only their totals over all sites. A site normally tells the others the counts, means
+and variances of its features, its *moments*, in its *scan* (`tables/scans.py`). Under
+masked sums it sets them to zero there, and instead adds each feature's count, sum and
+sum of squares to a masked total. The totals give the mean and the variance of all rows.
+The sums are exact fractions, because the variance is the mean square minus the squared
+mean, and in floating point that subtraction could lose most digits.
 """
 
 import json
@@ -52,7 +52,8 @@ def blank_scan(value: Any) -> Scan:
 def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
     """Returns the sites' scans as JSON, with the totals of all sites in the first scan.
 
-    The other scans claim to have no rows, so merging the scans gives the totals.
+    The counts of rows and the moments of the other scans are set to zero. The ordinary
+    merging of scans thus gives the totals, and needs no special case for masks.
     """
     blanks = list(map(blank_scan, values))
     stats = [scan.stats._replace(num_rows=0, num_train=0) for scan in blanks]

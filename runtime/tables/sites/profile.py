@@ -2,8 +2,8 @@
 
 The profile has each column's share of missing values, and the rough mean and standard
 deviation of each numeric column. `comparison.py` uses it to find columns whose unit
-differs between sites. Training does not use it. The profile leaves the site, so a
-figure is withheld if it is computed from fewer rows than the site's policy demands.
+differs between sites. Training does not use it. The profile leaves the site, so a mean
+or a share is withheld if it is computed from fewer rows than the site's policy demands.
 """
 
 import functools
@@ -72,8 +72,8 @@ def _measure_scale(
 ) -> list[float] | None:
     """Returns a column's rounded mean and standard deviation.
 
-    The result is None if the training rows have too few values for the figures to be
-    useful or to leave the site.
+    The result is None if the training rows have too few values. The minimum is
+    `MIN_SCALE_ROWS`, or the number that the site's policy demands if that is higher.
     """
     parts = []
     for block in table.blocks:

@@ -78,11 +78,12 @@ def make_stages(module: SplitModule, casts: PrecisionCasts) -> Stages:
 
     def embed(ends: Any, call: ModelCall) -> Any:
         x = ends.embed(*call.positional)
-        # `nnx.Embed` returns the dtype that it was constructed with, even if its
-        # parameters were cast. The first block must get the same dtype as the later
-        # ones, so `x` is promoted to the dtype that a block returns. If `x` or a
-        # block's output is not a single array, nothing is done here, since
-        # `check_stages` refuses that model.
+        # `nnx.Embed` returns the dtype that it was constructed with, even if mixed
+        # precision has cast its parameters. All blocks run the same compiled code, so
+        # the first must get the dtype that the later ones get, which is that of a
+        # block's output. If that dtype is wider than that of `x`, `x` is converted to
+        # it. If `x` or a block's output is not a single array, nothing is done here,
+        # since `check_stages` refuses that model.
         y = jax.eval_shape(lambda *args: module.block.apply(*args), block_params, x)
         dtypes = [leaf.dtype for leaf in jax.tree.leaves((x, y))]
         if len(dtypes) == 2 and jnp.promote_types(*dtypes) == dtypes[1]:

@@ -23,8 +23,9 @@ from diamond.runtime.training.evaluation.bins import (
     count_by_label,
 )
 
-# These are the edges of the bins, in log odds. The bins are finest near 0, and still
-# separate a probability of 1e-10 from one of 1e-11.
+# These are the edges of the bins, in log odds. The bins are finest near 0, which is a
+# probability of one half. They widen towards the ends, but reach far enough to separate
+# a probability of 1e-10 from one of 1e-11.
 _EDGES = np.sinh(np.linspace(-4, 4, NUM_SCORE_BINS - 1))
 
 
@@ -43,8 +44,9 @@ class BinnedAuroc(NamedTuple):
         """The dtype and the shape of the counts, `[curves, 2, 2, bins]`.
 
         Each output of the model has an ROC curve. With two classes, both curves have
-        the same area, so only one is counted. The other dims are those of
-        `count_by_label`.
+        the same area, so only one is counted. The second dim has two versions of each
+        histogram, which count a pooled row in the lowest and in the highest bin that it
+        may be in (`count_by_label`). The third is the label, negative or positive.
         """
         is_pair = isinstance(self.loss, CrossEntropy) and self.num_outputs == 2
         return "uint32", (1 if is_pair else self.num_outputs, 2, 2, NUM_SCORE_BINS)

@@ -4,9 +4,10 @@ A site is one holder of data, and its policy may demand that every count which i
 is 0 or covers at least `min_rows` rows. To meet that demand, the rows of a histogram
 are gathered into *pools* of at least that size, and each pool is counted in one bin.
 
-Rows are moved to other bins and never suppressed. So the total stays what it was, and
-nobody can recover a small count by subtracting the other counts from it: every such
-difference is also 0 or at least `min_rows`.
+Merely hiding a small count would not protect it, since it could be recovered by
+subtracting the other counts from the total. Rows are therefore moved to other bins and
+never left out. The total stays what it was, and every such difference is also 0 or at
+least `min_rows`.
 """
 
 from typing import Any
@@ -32,11 +33,12 @@ def check_total(total: int, min_rows: int, subject: str, advice: str) -> None:
 def pool_counts(counts: Array, min_rows: int) -> Array:
     """Returns counts that are 0 or at least `min_rows`, with the same total.
 
-    Bin by bin, the cumulative count is rounded to the nearest value that leaves neither
-    this bin nor the remaining ones with between 1 and `min_rows - 1` rows. Rows can
-    thus move to an earlier bin or a later one. The cumulative count errs by at most
-    `min_rows / 2`, or by less than `min_rows` near the end, where the last pool must be
-    filled.
+    The bins are filled from left to right. Each gets the number of rows that brings the
+    running total closest to the true running total, under the rule that neither this
+    bin nor all later ones together may get between 1 and `min_rows - 1` rows. Rows can
+    thus move to an earlier bin or a later one. The running total errs by at most
+    `min_rows / 2`, or by less than `min_rows` near the end, where enough rows must be
+    kept back for the last pool.
 
     Raises:
         DataError: If the total itself is too small.

@@ -195,7 +195,8 @@ def _evaluate_federated(
     measured = [measure(params, examples, rows) for rows in data.held_out_by_site()]
 
     def gather(values: list[Any]) -> list[Any]:
-        # Take each site from a single process, so that none is counted twice.
+        # Several processes may have evaluated the same site. Only the first result that
+        # is not empty is kept, so that no site is counted twice.
         for remote in peers.all_gather(values):
             values = [x or y for x, y in zip(values, remote, strict=True)]
         return values

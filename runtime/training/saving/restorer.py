@@ -60,8 +60,8 @@ class Restorer:
     skipped: SkippedBatches = field(default_factory=SkippedBatches)
     resumed_step: int | None = None
     restarts_comparison: bool = False
-    # This is the number of examples trained on, minus the step times the present batch
-    # size. It is 0 unless the size of a batch has changed on a resume.
+    # The run has trained on `step * batch_size + _extra_examples` examples. This
+    # correction is 0 unless the size of a batch has changed on a resume.
     _extra_examples: int = 0
 
     def restore_or_init(self) -> tuple[Any, list[str]]:
@@ -114,14 +114,15 @@ class Restorer:
         return record
 
     def find_saved_best(self, controller: RunController) -> int | None:
-        """Returns the best saved step, for a process that has saved no checkpoint.
+        """Returns the best saved step, for a resumed run that has taken no new step.
 
         That is the step which `diamondc export` will use. The result is None if the
         scheme has no `keep` setting, which says by what metric a checkpoint is best.
         """
         keep, saved = self.schedule.keep, self._saved_meta
-        # `predict` and `export` read `keep` from the scheme in the latest checkpoint,
-        # so a changed `keep` has no effect until another checkpoint is saved.
+        # `predict` and `export` choose the best checkpoint by the `keep` setting of the
+        # scheme that is stored in the latest checkpoint, so a changed `keep` has no
+        # effect until another checkpoint is saved.
         if "scheme" in saved:
             keep = read_saved_scheme(saved, self.store.run.path).train.keep
         if keep != self.schedule.keep:
@@ -212,10 +213,11 @@ class Restorer:
         }
         del initial_state  # Two full states may not fit in device memory.
         state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
-        # Saved state that no longer fits, such as an anchor or a running average of the
-        # parameters, was replaced by that of a new run. It thus derives from the
-        # initial parameters, and would pull the model back towards them. So it is
-        # computed again from the restored parameters.
+        # The `paths` name saved state that does not fit the new settings, such as an
+        # anchor or a running average of the parameters. It was replaced by the state
+        # that a new run starts with, which derives from the initial parameters and
+        # would pull the trained model back towards them. So it is computed again from
+        # the restored parameters.
         return self.engine.reset_exchanges(state, paths) if paths else state
 
 

@@ -6,9 +6,10 @@ of the run's data are saved with it.
 
 When a state is saved, training waits only until it is copied to the host's memory. A
 thread then writes that copy, and the next save waits for it, so at most one copy
-exists. Each process notices the end of a write at a different step. A process that
-acted on it would fall out of step with the others, so the only action allowed is to
-request that all of them stop, as after a failed write.
+exists. The threads of different processes may finish their writes during different
+training steps. A process that reacted at once, as by raising a write's error, would
+leave the others waiting for it in the next step. After a failed write it therefore only
+requests a stop, and all processes then stop after the same step.
 """
 
 import contextlib
@@ -39,7 +40,8 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 if TYPE_CHECKING:
     from diamond.runtime.training.session import Session
 
-# This advice is for the commands that have no flag to accept a changed setting.
+# A checkpoint with other settings is refused. The error gives this advice if the
+# command has no flag with which the user could accept the change.
 WAY_OUT = "choose another directory with --out"
 
 
@@ -50,7 +52,7 @@ class RunStore:
     Attributes:
         run: The locked run directory.
         fingerprint: The digests and block checksums of the dataset.
-        meta: The description of the run's settings and data, which is stored in
+        meta: The run's settings and the digests of its data, which are stored in
             checkpoints and checked on resume.
         inputs: The preprocessing of the data, which `predict` needs with a checkpoint.
         peers: The run's processes, all of which must save and restore together.
@@ -100,7 +102,9 @@ class RunStore:
     ) -> tuple[identity.Meta, list[str]]:
         """Cleans up after any crash, and finds the newest intact checkpoint.
 
-        The result is that of `compare` for this checkpoint.
+        The result is that checkpoint's metadata, and a list of the settings that have
+        changed since. Both are empty if there is no checkpoint. A change is refused
+        unless a flag in `accepted` allows it, as in `compare`.
         """
         self.latest_step = self.checkpoints.recover(init)
         self.saved_steps = set(self.peers.run_on_first(self.checkpoints.all_steps))
@@ -204,8 +208,9 @@ class RunStore:
     def write_inputs(self) -> None:
         """Saves the data's preprocessing for `predict`, at the first call only.
 
-        `predict` uses it with the latest checkpoint, so call this method only once that
-        checkpoint was trained with the same preprocessing.
+        The run has one copy of it, which `predict` applies to the latest checkpoint. A
+        resumed run may preprocess differently, so call this method only once the latest
+        checkpoint was trained with the present preprocessing.
         """
         if not self._has_saved_inputs:
             self._has_saved_inputs = True
@@ -235,10 +240,10 @@ class RunStore:
 
 
 def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
-    """Returns the description of a session's run that its checkpoints store.
+    """Returns the settings and the data digests that a session's checkpoints store.
 
-    The engines arrange the state differently, and `layout` names the one that writes
-    these checkpoints.
+    Each engine arranges the state's arrays in its own way. `layout` names the engine
+    that writes these checkpoints, such as "mesh".
     """
     digests = session.data.fingerprint.digests
     return identity.describe_run(session.scheme, layout, digests, session.user_parts)
