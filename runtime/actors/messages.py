@@ -52,7 +52,8 @@ DTYPES: dict[str, np.dtype[Any]] = {name: np.dtype(name) for name in _NUMPY_DTYP
 class MalformedError(ValueError):
     """A peer sent bytes that are not a valid message.
 
-    The error's text has no subject, so that the caller can put the sender's name first.
+    The error's text begins with "sent", so that the caller can put the sender's name
+    first.
     """
 
     def __init__(self, problem: str) -> None:
@@ -62,8 +63,8 @@ class MalformedError(ValueError):
 class FieldError(ValueError):
     """The field `name` of a peer's message is missing, or has a value of another type.
 
-    The error's text has no subject, so that the caller can put the sender's name first.
-    It does not quote the value, which comes from an untrusted peer.
+    The error's text begins with "sent", so that the caller can put the sender's name
+    first. It does not quote the value, which comes from an untrusted peer.
     """
 
     def __init__(self, kind: str, name: str) -> None:
@@ -321,8 +322,8 @@ def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:
 def _check_values(header: dict[str, Any]) -> None:
     """Refuses a header that is nested too deeply or has a huge integer.
 
-    Later code would overflow the stack on the former, and could overflow a float on the
-    latter.
+    Deep nesting would overflow the stack of code that walks the header recursively, and
+    converting a huge integer to a float would raise `OverflowError`.
     """
     level: list[Any] = [header]
     for _ in range(MAX_HEADER_DEPTH):
@@ -343,8 +344,8 @@ def _parse_layout(layout: Any) -> tuple[str, tuple[int, ...]]:
             if (
                 len(shape) > MAX_DIMS
                 or not all(type(size) is int and size >= 0 for size in shape)
-                # A dim of 0 counts as 1, because NumPy refuses huge dims even in an
-                # empty array.
+                # A dim of 0 would make the product 0 and hide huge other dims, which
+                # NumPy refuses even in an empty array. It therefore counts as 1.
                 or math.prod(max(size, 1) for size in shape) > MAX_ARRAY_ELEMENTS
             ):
                 raise MalformedError("an array has an impossible shape")

@@ -43,9 +43,10 @@ def describe_study(
         scheme: What the coordinator serves.
         site: This site's index.
         address: Where the coordinator is.
-        preview: This site's data, and the study as it would be if all sites had such
-            data. It is None if the site cannot plan alone, because the model depends on
-            classes that only other sites have, or has not been fetched yet.
+        preview: This site's data, and the scheme as planned on the assumption that all
+            sites have such data. It is None if the site cannot plan alone, because the
+            model depends on classes that only other sites have, or because the model's
+            files have not been fetched yet.
         policies: The site's policies, which may keep its metrics from leaving.
     """
     lines = [f"{address} asks this site to train as site {site}:", ""]
@@ -70,12 +71,14 @@ def list_disclosures(
 ) -> list[str]:
     """Returns the lines that list what leaves a site, grouped by when it leaves.
 
-    A site passes the `statistics` that it will send. The coordinator does not know them
-    in detail and passes none, so its list names only their kinds.
+    At a site, `statistics` has lines that name the statistics of its data that it will
+    send. The coordinator calls this without them, and its list then has one general
+    line in their place.
     """
     total = format_bytes(study.estimate_sent_bytes())
     inputs = name_inputs(study) if statistics else "its preprocessing or tokenizer"
-    # The size of the preprocessing's JSON is shown only if it is large. A small size
+    # The final model leaves with JSON that says how to prepare its inputs, such as the
+    # columns' means. The size of that JSON is shown only if it is large. A small size
     # would be shown to the byte or nearly so. It would then change whenever a column's
     # mean gains a digit, and every change of this text asks for consent again.
     if statistics and (size := len(encode_inputs(study))) >= MIN_LISTED_BYTES:

@@ -116,8 +116,8 @@ class Expectations:
     def check(self, header: Mapping[str, Any], layouts: Layouts) -> None:
         """Ticks off the expected message that a header belongs to.
 
-        If there is none, this raises `ValueError` with a text that lacks a subject, so
-        that the caller can put "site 2" before it.
+        If there is none, this raises `ValueError` with a text that begins with "sent",
+        so that the caller can put "site 2" before it.
         """
         kind = header["kind"]
         with self._lock:
@@ -189,10 +189,10 @@ class RoundExpectations:
         return Expected(SiteDone.kind, fields, layouts)
 
     def list_batches(self, step: int | None, group: tuple[int, ...]) -> list[Pieces]:
-        """Returns the batches of collectives of the zero-based `step`, if any.
+        """Returns what the sites exchange in the zero-based `step`, in batches.
 
-        A batch is a set of collectives that make one trip through the coordinator
-        together.
+        A batch is here a set of collective operations, such as all-reduces, whose
+        inputs a site uploads together. A step without an exchange has none.
         """
         if step is None or not self._study.has_exchange(step):
             return []

@@ -1,7 +1,8 @@
 """Estimates the bytes on a site's link to its coordinator, for `diamondc explain`.
 
-They differ from those on a mesh, where devices talk to each other. For example, a site
-uploads the operand of a sum once, and downloads the result once.
+They differ from those on a mesh, where devices talk to each other. For an all-reduce,
+for example, a site uploads its array once and downloads the sum once, however many
+sites there are.
 """
 
 import math
@@ -58,8 +59,8 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         return None
 
     exchanges, per_step = {}, []
-    # The exchanges of one axis are due in different steps, so their counts add up to
-    # the number of rounds.
+    # Each round ends with one exchange, and no two exchanges of an axis fall on the
+    # same step. Adding up how often each is due therefore gives the number of rounds.
     num_rounds = 0
     all_bound = bind_exchanges(plan)
     dims = find_replica_dims(plan, all_bound).mixers
@@ -68,9 +69,9 @@ def estimate_link_bytes(scheme: Scheme, plan: Plan) -> LinkEstimate | None:
         num_due = exchange.num_due(plan.steps)
         if exchange.agreement.axis != axis.name or not num_due:
             continue
-        # A site may have several devices. It sends one copy for each of its replicas
-        # that can differ, and only one for those that are equal, as along a synchronous
-        # axis.
+        # A site may have several devices. If they hold replicas that can differ, the
+        # site sends a message for each replica. If the replicas are equal, as along a
+        # synchronous axis, one message serves for all.
         inner = [name for name in dims[bound.mixer_key] if name != axis.name]
         copies = math.prod(plan.axis(name).size for name in inner)
         rates = {m.turn: rate for m, rate in exchange.message_rates(plan.steps)}
@@ -114,7 +115,8 @@ def _count_trips(
 ) -> LinkBytes:
     """Returns the traffic of a step's collectives through the coordinator.
 
-    The estimate assumes that all collectives of one kind travel as one batch.
+    The estimate assumes that the inputs of all collective operations of one kind, such
+    as all the all-reduces, are uploaded together and share their headers.
     """
     batches: dict[str, Layouts] = defaultdict(list)
     for message in messages:
@@ -163,6 +165,6 @@ def _add_network(up: Sequence[int], down: Sequence[int]) -> LinkBytes:
 
 
 def _add(terms: Iterable[tuple[float, LinkBytes]]) -> LinkBytes:
-    """Returns the sum of figures, each multiplied by its weight."""
+    """Returns the sum of byte counts, each multiplied by its weight."""
     weighted = [(weight * x.sent, weight * x.received) for weight, x in terms]
     return LinkBytes(*map(sum, zip(*weighted, strict=True)))

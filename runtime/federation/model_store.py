@@ -134,11 +134,15 @@ class ModelStore:
     def write_model(self, step: int, model: Sequence[Array], last_step: int) -> None:
         """Saves the final model as the checkpoint of `step`.
 
-        This checkpoint has no history, so no training resumes from it. `step` may be a
-        best step that lies before `last_step`, the end of the run. `predict` chooses
-        among the checkpoints by the scheme stored in the latest one, so that scheme
-        must not be outdated. The checkpoints after `step` are therefore deleted, unless
-        that of `last_step` has the current scheme.
+        This checkpoint has no history, so no training resumes from it. `step` is either
+        `last_step`, the end of the run, or an earlier step with better held-out
+        metrics.
+
+        `predict` chooses among the checkpoints by the scheme that is stored in the
+        latest one. A later checkpoint with an outdated scheme could make it miss this
+        model. The checkpoints after `step` are therefore deleted, unless that of
+        `last_step` has the current scheme, in which case only those after `last_step`
+        are.
         """
         state = self._study.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)

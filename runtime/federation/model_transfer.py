@@ -75,8 +75,9 @@ def has_model(root: Path, folder: str, listing: Listing) -> bool:
     """
     path = root / folder
     if not os.path.lexists(path):
-        # The coordinator's scheme chooses the folder. A hidden directory is refused,
-        # because another program might take a `config.json` in it for its own settings.
+        # The folder's name comes from the coordinator, which the site does not trust. A
+        # path that leads outside `root` is refused. So is a hidden directory, because
+        # another program might take a `config.json` in it for its own settings.
         is_plain = not any(map(is_hidden, Path(folder).parts))
         if is_plain and path.resolve().is_relative_to(root.resolve()):
             return False

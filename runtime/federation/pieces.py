@@ -1,13 +1,17 @@
 """Cuts a batch of collectives into pieces, which a coordinator can answer one by one.
 
-A *batch* is a set of collectives whose operands the sites send to the coordinator
-together. With pieces, a site downloads the first results while it still uploads. The
-trip then takes as long as the longer of upload and download, and not as long as both.
+A *collective* is an operation on one array, its *operand*, from each site, such as an
+all-reduce. A *batch* is here a set of collectives whose operands the sites send to the
+coordinator together. With pieces, a site downloads the first results while it still
+uploads. The batch then takes about as long as the longer of upload and download, and
+not their sum.
 
-Every collective treats each element of its operands alike. An operand is thus seen as a
-matrix, with a row per destination or a single row, and a piece is a range of columns.
-In an all-to-all or an all-gather, a site keeps the row that it would send to itself,
-which saves bytes.
+A collective combines or moves each element independently of its neighbours, so it can
+be computed on any range of elements by itself. For that, an operand is seen as a
+matrix, and a piece is a range of its columns. In an all-to-all or a reduce-scatter,
+which send each site a different part, the matrix has a row for each site. Otherwise it
+has a single row. In an all-to-all or an all-gather, a site's result includes a row of
+its own operand. The coordinator does not send that row back, which saves bytes.
 """
 
 import math
@@ -23,9 +27,10 @@ from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 # first piece, during which nothing is downloaded. More would waste bytes, since each
 # has about 150 bytes of headers.
 MIN_PIECE_BYTES, NUM_PIECES = 4096, 16
-# Each piece also takes the coordinator about a millisecond. Pieces below `SMALL_BYTES`
-# save more time than that only on a slow link. They are therefore used only for
-# compressed exchanges, since compression suggests a slow link.
+# Each piece also takes the coordinator about a millisecond. Cutting finer than
+# `SMALL_BYTES` shortens the transfer by more than that only on a slow link. Such small
+# pieces are therefore used only in a batch with an all-gather or an all-to-all. These
+# carry compressed values, and compression suggests a slow link.
 SMALL_BYTES = 2**15
 # The coordinator holds one piece of every site at once. To bound that memory, a large
 # batch is cut into `PIECES_PER_SITE` pieces for each site of the group, though this

@@ -145,7 +145,10 @@ class Seals(Question, kind=SEALS):
 
 
 class Moments(Question, kind=MOMENTS):
-    """A site gives the masked sums from which the columns' scales are computed."""
+    """A site gives its columns' counts, sums and sums of squares, under masks.
+
+    Their totals yield the means and deviations by which all sites scale the columns.
+    """
 
 
 class Gathered(Message, kind="gathered"):
@@ -175,8 +178,8 @@ class SiteReady(Ready):
         saved: The `[step, history]` of each of its checkpoints; see `record.py`.
         digest: A digest of the run as the site has planned it, which has to equal the
             coordinator's.
-        start: Two numbers computed from the site's initial weights, by which the
-            coordinator checks that all sites start from the same weights.
+        start: The norm and a fixed projection of the site's initial weights, by which
+            the coordinator checks that all sites start from the same weights.
         held: The `[step, history]` of a state that it still has in memory, if any.
     """
 
@@ -290,12 +293,16 @@ class Finish(Message, kind="finish"):
 
     @property
     def header(self) -> dict[str, Any]:
-        """The header, in which the kind follows the result."""
+        """The header, with the result's fields first, then `kind` and `history`."""
         return self.result | {"kind": self.kind, "history": self.history}
 
 
 class HasModel(Message, kind="has model"):
-    """A site has the final model, whose preprocessing takes `inputs` bytes of JSON."""
+    """A site has the final model.
+
+    If the site sends the model, it adds JSON that says how to prepare the model's
+    inputs. `inputs` is the size of that JSON in bytes.
+    """
 
     inputs: int
 

@@ -45,7 +45,9 @@ class Record:
             sites keep reading their data by that version's rules.
         left_out: The batches that were skipped because they gave a NaN or an infinity,
             as the setting `non_finite` may allow.
-        scans: Each site's latest scan by its index, empty if the run began without it.
+        scans: Each site's latest "scan", by the site's index. Unlike `gathered`, this
+            follows changes of a site's data. It is empty for a site that was absent at
+            the start and has sent none since.
         marks: A salted digest of each site's files by the site's index, which shows
             when the files have changed.
         changes: For each site that was added or has changed its data: the `site`,
@@ -53,7 +55,8 @@ class Record:
             data, or None if it has not trained since.
         num_restarts: How often the run has started anew from step 0, with new
             descriptions of the sites' data.
-        doubts: The warnings of the latest comparison of all tables.
+        doubts: The warnings about columns that differ between sites, from the latest
+            comparison of all sites' tables.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -73,7 +76,8 @@ class Record:
     doubts: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        # A file of version 1 has no `scans`, so they are taken from `gathered`.
+        # A stored record of version 1 has no `scans`, so they are taken from
+        # `gathered`.
         if not self.scans:
             scans = enumerate(self.gathered.get("scan", ()))
             self.scans = {str(site): scan for site, scan in scans}

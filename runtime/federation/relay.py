@@ -4,12 +4,12 @@
     Piece           Piece, as soon as the whole group has sent this one
     its last Piece  Results with the last piece, or else Regroup or Rollback
 
-A *batch* is a set of collectives that make the trip together, and a site's
-*contribution* is its operands for them. `pieces.py` decides where a batch is cut. The
-site's training loop and the `RoundCoordinator` never see the pieces, but one whole
-contribution and one reply. A site uses the pieces only once Results confirms them.
-Until then, the coordinator can still answer with Regroup, which makes the group
-contribute again, for example after a site was lost.
+A *batch* is here a set of collective operations, such as all-reduces, whose inputs are
+uploaded together. A site's inputs to them are its *contribution*. `pieces.py` decides
+where a batch is cut. The site's training loop and the `RoundCoordinator` never see the
+pieces, but one whole contribution and one reply. A site uses the pieces only once
+Results confirms them. Until then, the coordinator can still answer with Regroup, which
+makes the group contribute again, for example after a site was lost.
 """
 
 from collections.abc import Sequence
@@ -158,8 +158,8 @@ class Relay:
             The pieces to send now and, after the member's last piece, its contribution
             for the `RoundCoordinator`.
         """
-        # A member that should still wait for another site's state has sent a piece too
-        # early. The piece is ignored.
+        # No upload is expected of this member, for example because it should still be
+        # waiting for another site's state. The piece is ignored.
         if (upload := self._uploads.get(member)) is None:
             return [], None
         pieces, given = upload.pieces, upload.instruction

@@ -2,8 +2,9 @@
 
 A robust mean, such as a median, keeps a few faulty sites from spoiling the updates.
 Some settings, however, rely on other values that a site reports, such as its metrics or
-its count of rows. By lying about those, one site could still steer the run. A served
-run therefore refuses those settings if the scheme has a robust mean.
+its count of rows. Those reports are not protected by the robust mean, so by lying in
+them one site could still steer the run. A served run therefore refuses those settings
+if the scheme has a robust mean.
 """
 
 from collections.abc import Iterator
@@ -28,8 +29,9 @@ def find_bypasses(scheme: Scheme) -> Iterator[str]:
         "`non_finite`": train.non_finite != "stop"
         and ("asking for rollbacks", "remove it; the others then go on without a site"),
     }
-    # The next settings rely on other sites' reports only if each site has its own
-    # files. If all read the same files, each computes the statistics for itself.
+    # The next settings need statistics of the whole dataset. If each site has its own
+    # files, these are merged from the sites' reports, and one site can falsify them. If
+    # all read the same files, each computes them for itself, and the settings are safe.
     if has_private_files(scheme):
         found |= {
             "`scale = standard`": getattr(data, "scale", None) == "standard"

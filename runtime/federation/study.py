@@ -127,11 +127,11 @@ def plan_study(
 
 
 class Study:
-    """A session that is trained at sites, with the timetable of its rounds.
+    """A scheme as planned for the sites, with the timetable of its rounds.
 
     Attributes:
-        session: The scheme with its task and plan.
-        island: The steps of one site, which are compiled on first use.
+        session: The scheme with its data, its model and loss, and its exchange plan.
+        island: The training program of one site, which is compiled on first use.
         binned: How a site counts its held-out examples in bins of scores for `auroc`,
             or None if the scheme does not need that.
         has_exchange: Returns whether the sites exchange in a zero-based step.
@@ -241,9 +241,10 @@ class Study:
         state, axis = program.abstract_state, program.plan.axes[0].name
         common = ["params/", "variables/", "average/"]
         common += [f"rules/{axis}.", f"mixers/{axis}."]
-        # A scheme may begin with synchronous steps, which keep the optimizers equal. As
-        # long as only gradients have been exchanged, the optimizer's state is therefore
-        # common too.
+        # The optimizer's state normally differs between sites. It does not if only
+        # gradients have been exchanged so far, as in a scheme that begins with
+        # synchronous steps. Every site has then applied the same mean gradients, so
+        # that state is common too.
         if all(
             exchange.subject == "gradients" or exchange.agreement.start >= step
             for exchange in self.session.plan.exchanges

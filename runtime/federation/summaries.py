@@ -54,9 +54,11 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
     else:
         counts = [SiteCounts(data.num_examples or 0, count_held_out(data), {})]
     summary = site_summaries.summarize(scheme, data, counts)
-    # The digest of the preprocessing must be equal at all sites. Sites with files of
-    # their own leave the preprocessing out, because they may read them differently, as
-    # with another delimiter, and their statistics have been merged already.
+    # The preprocessing says how files become examples, such as by which scaling or
+    # tokenizer. The coordinator refuses a site whose digest of it differs from the
+    # others'. Sites with files of their own all send the digest of an empty one, which
+    # turns that check off. They may rightly read their files differently, as with
+    # another delimiter, and have already agreed on the columns' statistics.
     preprocessing = {} if has_private_files(scheme) else data.fingerprint.preprocessing
     text = json.dumps(preprocessing, sort_keys=True)
     summary["preprocessing"] = hashlib.sha256(text.encode()).hexdigest()
@@ -66,9 +68,10 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
     # The coordinator needs the columns to build a model that learns by sums.
     if learns_by_sums(scheme.model):
         columns = describe_columns(scheme, data)._replace(num_rows=0)
-        # In array data, classes are just numbers, and a site may have no example of the
-        # highest. The sites' lists of classes could then differ, so only a table's is
-        # sent.
+        # The coordinator requires this entry to be equal at all sites. For a table, the
+        # sites have merged their lists of classes before. In data given as arrays,
+        # classes are just numbers, and a site may have no example of the highest, so
+        # its list could be shorter. The list is therefore sent only for a table.
         is_table = isinstance(scheme.data, Table)
         summary["columns"] = (
             columns if is_table else columns._replace(classes=())
@@ -141,8 +144,8 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
     dtypes = {name: np.dtype(getattr(ml_dtypes, x, x)) for name, (x, _) in layouts}
     counts, classes = combine(summaries)
     flow = combine_flows(summaries)
-    # All sites have read the same file and report the same counts, so only those of the
-    # first are used.
+    # Without files of their own, all sites read the same data and report the same
+    # counts, so only those of the first site are used.
     if not has_private_files(scheme):
         counts, flow = counts[: len(first["counts"])], first.get("flow", [])
 

@@ -3,8 +3,9 @@
 A member that is new or has fallen behind adopts the training state of the others.
 Normally one member sends that state, and is trusted. Under a robust mean that tolerates
 f faulty members, 2f + 1 members send it, and each value is the median of their reports.
-These members are called *witnesses*. Most of them are honest, so where the honest ones
-agree, the median is exactly their value.
+These members are called *witnesses*. At least f + 1 of them are honest, so the median
+lies within the range of the honest reports. Where those agree, it is exactly their
+value.
 """
 
 from collections.abc import Iterable, Sequence

@@ -31,8 +31,8 @@ class Compute(Message, kind="train"):
 class Evaluate(Message, kind="evaluate"):
     """The server asks a member to evaluate the model in `arrays`, or to end the run.
 
-    `arrays` is empty if no evaluation is due. If `ends` is set, the run ends after any
-    evaluation.
+    If `ends` is set, the run ends, after the evaluation if there is one. `arrays` is
+    empty if the message only ends the run.
     """
 
     step: int

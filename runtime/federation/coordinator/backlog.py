@@ -1,10 +1,12 @@
 """Queues the uploads of a site that is ahead of the others, in little memory.
 
 A site uploads its part of an exchange in *pieces*, and the coordinator adds up a piece
-only once every site has sent it. Adding the pieces as they come would make the rounding
-depend on their order of arrival. Making a fast site wait before it uploads more would
-make it finish as late as the slowest site, so a quorum could never go on without the
-slowest. The early pieces are therefore accepted and queued, on disk if they are many.
+only once every site has sent it. Adding the pieces as they come would make the sum's
+rounding errors depend on their order of arrival, so early pieces have to wait
+somewhere. A fast site could be told to hold its next piece back until the others have
+caught up. But then no site would finish its upload before the slowest one, and a
+quorum, which goes ahead once enough sites have finished, would save no time. The early
+pieces are therefore accepted and queued, on disk if they are many.
 """
 
 import contextlib
@@ -30,7 +32,11 @@ class Backlog:
         self._file: io.FileIO | None = None
 
     def append(self, message: Message) -> None:
-        """Adds a message, which stays in memory if the disk is full."""
+        """Adds a message.
+
+        If the message belongs on disk but cannot be written, it stays in memory, even
+        beyond `max_bytes`.
+        """
         if self._room <= 0:
             with contextlib.suppress(OSError):
                 self._entries.append(self._write(message))

@@ -2,9 +2,10 @@
 
 If there is no checkpoint yet, all sites describe their data anew, and the run starts
 again from step 0. The same happens at any time to a model that learns by sums, since
-all its passes over the data must read the same rows. Any other run goes on. It keeps
-the columns' scaling and categories with which the model has been trained, and the
-site's data has to fit those.
+all its passes over the data must read the same rows. Any other run goes on from its
+checkpoint. Its numeric columns are still scaled by the same means and deviations, and
+its columns of categories keep the same lists of values. A site whose data conflicts
+with these is refused or warned, as `review_table` decides.
 """
 
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ ADDED, CHANGED = "was added", "has changed its data or its folder"
 
 
 class RestartError(Exception):
-    """The run must begin again with the descriptions of the sites' data.
+    """The run must start over, and ask the sites for their data's statistics again.
 
     The arguments are the cause as a phrase, and the port on which to serve again.
     """
@@ -38,16 +39,20 @@ def review_table(
     """Compares a site's new or changed table with the others, and yields warnings.
 
     `scan` has the table's statistics, and `first` has those of all sites when the run
-    began. Each warning lacks a subject, so that the caller can put "site 2" before it.
+    began. Each warning begins with a verb, so that the caller can put "site 2" before
+    it.
 
     Raises:
-        ValueError: If the table has a class that the run began without, or a column
-            whose unit or coding conflicts with that column in every table seen so far.
+        ValueError: If the table's target has a class that the run began without. It is
+            also raised if a column seems to have another unit, or other codes for its
+            categories, than in every table seen so far, unless the scheme's setting
+            `may_differ` names that column.
     """
     known = {int(other): each for other, each in record.scans.items() if each}
-    # A record written by an earlier release has scans with fewer parts, and that
-    # release did not compare the tables. The model may thus have been trained on this
-    # table already, so a conflict causes only a warning.
+    # If this site's stored statistics have fewer parts than its new ones, they were
+    # stored by a release that did not compare tables. The model may then have been
+    # trained on a conflicting table all along, so a conflict causes a warning, and the
+    # site is not refused.
     is_stored = site in known and len(known[site]) < len(scan)
     merged = {other: each for other, each in enumerate(first) if each}
     encoded = comparison.tabulate(merged | {-1: scan})

@@ -1,7 +1,9 @@
 """Lets a served run go on with more sites than it began with.
 
-A checkpoint normally resumes only under the scheme that wrote it. Here the number of
-sites may grow, and the batch with it, while all else has to stay the same.
+A checkpoint normally resumes only under the scheme that wrote it. This module makes two
+exceptions: the number of sites may grow, and the batch size, which counts the examples
+of all sites, may change along with it. Other differences are refused as in any resumed
+run.
 """
 
 from dataclasses import replace
@@ -22,7 +24,8 @@ from diamond.runtime.training.saving.run_store import WAY_OUT
 def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity.Meta:
     """Returns a checkpoint's metadata with the sites and the batch of `scheme`.
 
-    A comparison with the current run then finds only the other differences.
+    The check before resuming compares this metadata with the current run. It then
+    accepts the new number of sites and batch size, but still notices other changes.
     """
     axis = scheme.mesh[0]
     if saved.get("mesh", {}).get(axis.name, axis.size) == axis.size:
@@ -69,11 +72,13 @@ def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
     if must_restart(scheme, record):
         record.restart()
     elif SUMMARY in record.gathered:
-        # The model's output layer fixes the number of classes. It is recorded, so that
-        # a new site with a further class can be refused.
+        # The trained model has one output for each class, and cannot gain another. The
+        # number of classes is therefore recorded, so that a new site whose data has a
+        # further class can be refused.
         record.meta["classes"] = combine(record.gathered[SUMMARY])[1]
     # The stored scans, the statistics of the sites' columns, are kept so that the
-    # columns are scaled as before. The sites' other descriptions of their data are
-    # dropped, so all sites report their counts of examples and their shapes again.
+    # columns are scaled as before. The stored summaries, which have the counts and
+    # shapes of the sites' examples, lack the new sites. They are dropped, and all sites
+    # send theirs again.
     scans = record.gathered.get(SCAN)
     record.gathered = {SCAN: [*scans, *[None] * after][:after]} if scans else {}

@@ -1,10 +1,10 @@
 """Ends a served run: the coordinator obtains the final model, and all sites get it.
 
-The coordinator has no model of its own, so it asks a site that has saved the final
-step. Under a robust mean it asks several, and takes the median of their models. A site
-that lacks the final model, because it was slow, disconnected or invited later, fetches
-it from the coordinator. That also works if `diamondc serve` is started again on the
-finished run.
+The coordinator does not train, and has no copy of the model until the end, so it asks a
+site that has saved the final step. Under a robust mean it asks several, and takes the
+median of their models. A site that lacks the final model, because it was slow,
+disconnected or invited later, fetches it from the coordinator. That also works if
+`diamondc serve` is started again on the finished run.
 """
 
 import statistics
@@ -58,15 +58,18 @@ class Handover:
         self._finish = make_finish(record.result, record.find_history(self._step))
         self._states: dict[int, str] = {}  # by connection
         self._asked_at: dict[int, float] = {}
-        # A site sends the model with JSON that describes its preprocessing. This has
-        # the announced size of that JSON, by connection.
+        # A site sends the model together with JSON that says how to prepare its inputs,
+        # and announces the size of that JSON beforehand. These are the announced sizes,
+        # by connection.
         self._input_sizes: dict[int, int] = {}
         self._uploads: dict[int, tuple[Sequence[Array], bytes]] = {}  # by site
 
     def run(self, should_stop: Callable[[], bool], patience: float) -> None:
-        """Returns once all admitted sites have the model, or have stayed away.
+        """Hands out the model until every enrolled site has it.
 
-        A connected site is dropped if it owes an answer for `patience` seconds.
+        This also returns if no site has been connected for `AWAY_SECONDS`, or if no
+        site can supply the model. A connected site is dropped if it leaves a message
+        unanswered for `patience` seconds.
         """
         list_sites, label = self._reception.hub.list_sites, self._reception.label
         last_seen, has_noted, refused = time.monotonic(), False, set[int]()
@@ -110,8 +113,9 @@ class Handover:
         holders, askers = (by_state.get(kind, []) for kind in _OFFERS)
         unheard = [guest for guest in holders if guest.site not in self._uploads]
         for guest in by_state.get(None, []):
-            # These two messages are accepted at any time, since a slow site may first
-            # send the remaining messages of its last round.
+            # A site answers Finish with HasModel or SendModel. Both are accepted out of
+            # order, since a slow site may first send the remaining messages of its last
+            # round.
             guest.owed.allow(Expected(protocol.HasModel.kind, _SIZE_FIELD))
             guest.owed.allow(Expected(protocol.SendModel.kind))
             self._send(guest, self._finish)

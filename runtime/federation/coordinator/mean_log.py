@@ -1,11 +1,12 @@
 """Keeps the latest means at the coordinator, so that a returning site can catch up.
 
 The *means* are the results of an exchange that all sites get alike. They are usually
-compressed, and so much smaller than the training state. A site that becomes ready
-during training gets the means that it has missed in *laps*, and reports as ready after
-each. A lap holds all the means up to the latest exchange. The other sites train on
-meanwhile, and wait for the site only once it is a single round behind, or no longer
-gains on them. `site/catch_up.py` is the site's side.
+compressed, and so much smaller than the training state. A site that returns during
+training gets the means that it has missed, and applies them to its old state. One such
+delivery, with all the means up to the latest exchange, is a *lap*. The other sites
+train on meanwhile, so the site is behind again after a lap and asks for another. They
+stop and wait for it only once it is at most one round behind, or its laps no longer get
+shorter. `site/catch_up.py` is the site's side.
 
 A *history* is a random name that is drawn whenever training starts or resumes. It tells
 apart two states of the same step, one from before a rollback and one from after it.
@@ -55,7 +56,11 @@ class MeanLog:
         self.begin(0, "", None)
 
     def begin(self, step: int, history: str, saved_history: str | None) -> None:
-        """Starts `history` from the checkpoint of `step`, saved in `saved_history`."""
+        """Empties the log, because training starts or resumes at `step`.
+
+        `history` names this new start. `saved_history` is the history in which the
+        checkpoint of `step` was saved, or None if there is no such checkpoint.
+        """
         self._history, self._origin = history, [step, saved_history]
         self.forget(step)
 
@@ -68,11 +73,12 @@ class MeanLog:
     def accepts(self, batches: Sequence[Pieces]) -> bool:
         """Returns whether to collect the means of an exchange.
 
-        `batches` has the exchange's groups of collectives, each of which makes one trip
-        through the coordinator.
+        An exchange consists of collective operations, such as all-reduces. Those whose
+        inputs the sites upload together form a batch, and `batches` has all of them.
         """
-        # An uncompressed mean is nearly as large as the state, so keeping it would cost
-        # a copy in every round and save little.
+        # The means are kept only if they are less than half the size of the state.
+        # Larger ones, such as uncompressed means, would cost a copy in every round, and
+        # a site would download little less than if it got the state.
         is_small = 2 * sum(count_bytes(x.shared) for x in batches) < self._capacity
         return is_small and self._study.follows_from_means(batches)
 
@@ -119,9 +125,9 @@ class MeanLog:
                 f"site {site} catches up from step {position.step:,} by {size} of "
                 f"means, in place of a state of {format_bytes(self._capacity)}"
             )
-        # The first lap may be slow, since the site also loads and compiles in it. Each
-        # later lap must be shorter than the one before, so that the laps come to an
-        # end.
+        # The site also loads and compiles in its first lap, so the second lap may have
+        # more steps to cover than the first. From the third on, each lap must have
+        # fewer steps than the one before, or the site might never catch up.
         gains = len(position.lags) < 2 or num_steps < position.lags[-1]
         position.lags.append(num_steps)
         if len(missed) > 1 and not gains:

@@ -3,10 +3,12 @@
 The coordinator has no data, so it can plan only once the sites have described theirs.
 They do so in *questions*: each site sends its own value, and waits for the answer with
 the values of all. The questions are the *scan* (statistics of the columns, or names of
-classes) and the *summary* (counts and shapes of the examples). A masked run has three
-more. Before the scans are answered, the sites' tables are compared for conflicting
-units or codings. An answer is fixed once it has been given, and `changes.py` deals with
-a site that brings other data afterwards.
+classes) and the *summary* (counts and shapes of the examples). A run with masked sums
+has three more questions, in which the sites exchange keys and add up their columns'
+statistics under masks. Before the scans are answered, the sites' tables are compared
+for columns that seem to have different units, or different codes for their categories.
+Once an answer has been given, a site that asks later gets the same one, and
+`changes.py` deals with a site that brings other data afterwards.
 
 Every later message of a site passes through here too. It is checked against the
 messages that the site *owes*, those that the protocol calls for next. It is then
@@ -70,9 +72,10 @@ class Guest:
         site: The site's index, as its certificate shows it.
         owed: The messages that the site may send next.
         awaits: The kind of the question whose answer the site waits for, if any.
-        saved: The `[step, history]` of each of the site's checkpoints, where the
-            history names the start of training that it stems from. This is None until
-            the site is ready to train.
+        saved: The `[step, history]` of each of the site's checkpoints. A history is a
+            random name that is drawn whenever training starts or resumes, and tells
+            apart two checkpoints of one step. This is None until the site is ready to
+            train.
         dropped_for: Why it was dropped, after which its messages are ignored.
         warnings: The warnings about the site's data, which go out with each answer.
         offer: The site's latest public keys for the masks of the rounds.
@@ -174,8 +177,9 @@ class Reception:
             with self._lock:
                 self._closed.append(connection)
                 guest = self.guests.pop(connection, Guest(connection, site))
-            # Other sites must not be compared with the description of a site that has
-            # left.
+            # If the site was waiting for an answer, its value is withdrawn. Otherwise
+            # another site could be refused for differing from a site that is no longer
+            # there.
             if guest.awaits:
                 self._values[guest.awaits].pop(site, None)
             # A site that reports a failure may hang up before the hub drops it. The
@@ -269,8 +273,9 @@ class Reception:
     def _greet(self, guest: Guest) -> None:
         """Offers the scheme to a site that has connected, and awaits its answer."""
         self.note(f"site {self.label(guest.site)} has connected")
-        # A site that has only lost its connection does not describe its data again, so
-        # it may answer with SiteReady at once.
+        # A site normally begins with the first question. One whose process kept running
+        # while it was disconnected has the answers already, so it may send SiteReady at
+        # once.
         again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
         guest.owed.expect_one_of(self._questions[0], *again)
         if is_masked(self._scheme):
@@ -395,7 +400,7 @@ class Reception:
             )
 
     def _answer_questions(self) -> None:
-        """Sends each waiting site its answer, as far as the answers are fixed."""
+        """Sends each waiting site its answer, if that answer has been settled."""
         following = [*self._questions[1:], EXPECT_READY]
         for (kind, *_), then in zip(self._questions, following, strict=True):
             if kind not in self._answers and not self._close_question(kind):
@@ -411,11 +416,12 @@ class Reception:
                     self.send(guest, answer)
 
     def _close_question(self, kind: str) -> bool:
-        """Tries to fix the answer to a question, and returns whether it has.
+        """Tries to settle the answer to a question, and returns whether it has.
 
-        An answer needs the values of all sites or, after a wait, those of
-        `num_to_start`. In the second case, each absent site is assumed to have the
-        value of the first site that is present, so that the run can be planned.
+        An answer needs the values of all sites. Once `num_to_start` sites have sent
+        theirs, the others are awaited for only `STARTUP_GRACE_SECONDS`. Each site that
+        is still absent then is assumed to have the value of the first site that is
+        present, so that the run can be planned.
         """
         values, now = self._values[kind], time.monotonic()
         if len(values) < self.num_to_start:
@@ -438,14 +444,16 @@ class Reception:
                 del self._deadlines[kind]
                 return False
             self.record.scans = {str(s): values.get(s, []) for s in sites}
-            # The fourth part of a table's scan, the profile of its columns, is needed
-            # only for the comparison above, so the other sites do not get it.
+            # The fourth part of a table's scan, with each column's share of missing
+            # values and its rounded mean and deviation, is needed only for the
+            # comparison above, so the other sites do not get it.
             values = {site: scan[:3] for site, scan in values.items()}
         elif not self.record.saved:
             self.record.marks |= {str(s): "" for s in sites if s not in values}
         substitute = values[min(values)]
-        # The substitute gets no counts of used and excluded rows. Otherwise a report
-        # would show another site's counts as those of the absent site.
+        # The copy that stands in for an absent site's summary omits the counts of used
+        # and excluded rows. Otherwise a report would show another site's counts as
+        # those of the absent site.
         if kind == protocol.SUMMARY:
             substitute = {key: x for key, x in substitute.items() if key != FLOW}
         self._answers[kind] = [values.get(s, substitute) for s in sites]

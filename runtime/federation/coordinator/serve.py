@@ -1,7 +1,8 @@
 """Runs `diamondc serve`, the coordinator of sites that share no files.
 
 The coordinator has no data, and no checkpoint but the final model. It learns the shapes
-of the data from the sites, plans the run as they do, and leads them through its rounds.
+of the data from the sites, and plans the scheme for those shapes as they do. The result
+is called the *study*. The coordinator then leads the sites through the rounds.
 docs/guides/federation.md describes this for users.
 """
 
@@ -118,7 +119,8 @@ def serve_sites(
         except _PauseError as error:
             site, port = error.args
             progress.note(f"site {site} was stopped; all have saved, and wait for it")
-        # The sites dial again, as after any restart.
+        # Serving anew closes all connections, and the sites reconnect by themselves.
+        # The port must therefore stay the same, even if the system had chosen it.
         address = parse_address(options.listen)._replace(port=port)
         options = replace(options, listen=str(address))
 
@@ -184,8 +186,10 @@ def _serve(
 def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
     """Returns the fewest sites with which training may go on.
 
-    Some exchanges work only for certain numbers of sites. The result is such that the
-    exchange works for this number and for every larger one.
+    Some schemes cannot run with every number of sites. Learning by sums, for example,
+    needs them all. The scheme must work with the returned number and with every larger
+    one. To ensure that, the default of a majority is increased, whereas a `wanted`
+    number or a quorum that is too low raises `SetupError`.
     """
     num_sites = scheme.mesh[0].size
     if wanted is not None and wanted > num_sites:
@@ -216,7 +220,7 @@ def _open_record(
     options: ServeOptions,
     progress: Progress,
 ) -> tuple[Record, Study | None]:
-    """Returns the run's record, and its study if the data has been described."""
+    """Returns the run's record, and its study if the data's shapes are known."""
     record = read_record(run.path)
     if not record.scheme and run.list_saved_steps():
         raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
@@ -228,8 +232,10 @@ def _open_record(
         record.scheme, record.result = text, None
         if not record.saved:
             record.gathered, record.left_out = {}, []
-    # Earlier training has skipped batches that gave a NaN or an infinity.
-    # `non_finite = stop` allows no skipping, so the sites would refuse the rounds.
+    # `left_out` lists the batches that this run has skipped because they gave a NaN or
+    # an infinity. Under `non_finite = stop`, a site insists on training on every batch
+    # in order, and would refuse the rounds in which later batches replace the skipped
+    # ones.
     if record.left_out and scheme.train.non_finite == "stop":
         raise SetupError(f"{run.path} has skipped batches: keep `non_finite` as it was")
     if protocol.SUMMARY not in record.gathered:
@@ -256,14 +262,16 @@ def _plan(
             scheme, options.root, data, progress.note, is_traced=True, rules=rules
         )
     except Failure:
-        # The descriptions are forgotten, so that the sites can correct their data and
-        # describe it again.
+        # Unless training has saved a checkpoint, the stored statistics and shapes of
+        # the sites' data are deleted, so that the sites can correct their data and send
+        # new ones.
         if not record.saved:
             replace(record, gathered={}).write(options.run_dir)
         raise
-    # Drawing the initial weights takes several times their size in memory. The
-    # allocator would keep that memory for later steps, but the coordinator takes none.
-    # It is therefore told to return large blocks to the operating system.
+    # Drawing the initial weights takes several times their size in memory. The memory
+    # allocator would keep that memory for reuse, which pays off in training, but the
+    # coordinator does not train. The allocator is therefore told to return large blocks
+    # to the operating system.
     return_large_blocks(2**24)
     preflight(study.session, progress.note, study.num_sites)
     return study
@@ -361,8 +369,10 @@ def _train(
 def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
     """Traces the exchanges of a group that lacks one site.
 
-    Tracing yields the shapes of the messages, and takes time. It is done while the
-    sites compile, so that they need not wait for it when one of them drops out.
+    Tracing yields the shapes of the messages, and takes time. The shapes can depend on
+    the number of sites, so losing a site calls for new traces. These are made in
+    advance, while the sites compile, so that the others need not wait for them when a
+    site drops out.
     """
     steps = filter(study.has_exchange, range(study.num_steps))
     for step in itertools.islice(steps, num_exchanges):

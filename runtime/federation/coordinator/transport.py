@@ -52,11 +52,12 @@ class _Member:
     guest: Guest
     instruction: Instruction = field(default_factory=Instruction)
     history: str = ""
-    # This is the instruction under which the site contributes. It is `instruction`
-    # unless the group has changed since, and a Regroup has brought a new one.
+    # This is the instruction under which the site sends its part of the exchange. It
+    # equals `instruction`, unless the group of exchanging sites has changed during the
+    # round and a Regroup message has brought a new one.
     attempt: Instruction = field(default_factory=Instruction)
-    # A batch is a set of collectives that make one trip through the coordinator. These
-    # batches are still to come in this round.
+    # A batch is here a set of collective operations, such as all-reduces, whose inputs
+    # a site uploads together. These batches are still to come in this round.
     batches: deque[Pieces] = field(default_factory=deque)
     evaluates_at: int | None = None
     has_ended: bool = False
@@ -171,9 +172,10 @@ class SiteTransport:
             if site.attempt.rank == site.attempt.group[0]:
                 self._record_means(member, site)
             message = self._relay.confirm(member)
-        # AdoptState gives a site the state from which it will train in this round, so
-        # its pieces are still to come. Any other message ends the wait for its earlier
-        # pieces.
+        # A new message to a site normally ends its upload, so the relay stops waiting
+        # for its pieces. AdoptState is the exception: it only supplies the state for a
+        # round that was already ordered, and the pieces of that round are still to
+        # come.
         if not isinstance(message, rounds.AdoptState):
             self._relay.forget(member)
         if isinstance(message, rounds.Instruct):
@@ -182,7 +184,8 @@ class SiteTransport:
             owed.expect(self._open_next_batch(member, site))
         elif isinstance(message, rounds.Rollback):
             # The logged means belong to steps that are now undone, so no site may catch
-            # up by them.
+            # up by them. Restarting the log beyond the run's last step puts it out of
+            # every site's reach.
             if site.history == self._history:
                 self._means.forget(self._study.num_steps + 1)
             self._members[member] = _Member(site.guest)
@@ -196,7 +199,7 @@ class SiteTransport:
     def _instruct(
         self, member: int, site: _Member, message: rounds.Instruct
     ) -> rounds.Instruct:
-        """Revises an instruction for a site, and expects all that it calls for."""
+        """Revises an instruction for a site, and notes the answers that are due."""
         given, reports = message.instruction, []
         if isinstance(message, rounds.Regroup):
             end: int | None = given.clock + 1
@@ -229,7 +232,8 @@ class SiteTransport:
     def _record_means(self, member: int, site: _Member) -> None:
         """Collects a batch's means, and logs them all after the exchange's last batch.
 
-        All sites get the same means, so this is called for the first of a group only.
+        All sites get the same means, so this is called only for the first site of the
+        group that exchanges.
         """
         site.means += self._relay.read_means(member)
         if site.batches:
@@ -239,9 +243,10 @@ class SiteTransport:
         if any(given.clock + len(given.shard_ids) == end for given in dealt):
             self._means.add(end, batches, group, site.means)
         else:
-            # Every site in this exchange is late, that is, still works on an earlier
-            # round. The run goes on from the state of such a site, which cannot be
-            # derived from the logged means, so they are dropped.
+            # Normally some site in an exchange has trained the very round that the
+            # exchange ends. Here every site in it is a straggler, whose contribution
+            # stems from an earlier round. The run goes on from the state of such a
+            # site, which cannot be derived from the logged means, so they are dropped.
             self._means.forget(end)
 
     def _send_lap(self, site: _Member, *, reports: bool) -> None:
@@ -324,8 +329,9 @@ class SiteTransport:
         for site in awaited:
             given, connection = site.instruction, site.guest.connection
             is_usual = not (given.sends_replica or given.sends_state or given.ends_run)
-            # In a site's first round, the timeout stays as it is. The site is only
-            # asked for heartbeats, which measures the delay of its link.
+            # In a site's first round, the timeout is not shortened, because the delay
+            # of its link is still unknown. The site is only asked for heartbeats, and
+            # the time that they take to arrive measures that delay.
             if not site.has_trained:
                 self._reception.hub.hurry(connection, math.inf)
             elif are_enough and is_usual and self._means.accepts(site.exchange[1]):
@@ -426,9 +432,10 @@ class SiteTransport:
         owed = {site.evaluates_at for site in self._members.values()}
         for step in sorted(self._sums.keys() - owed):
             sums = self._sums.pop(step)
-            # With too few sites, the run rolls back. Their metrics are dropped, since
-            # they could otherwise decide which checkpoint the setting `keep` retains as
-            # the best.
+            # If fewer than `min_sites` sites have reported, the run is about to go back
+            # to its last checkpoint. The metrics of those few are dropped, since they
+            # could otherwise decide which checkpoint the setting `keep` retains as the
+            # best.
             if len(sums) < self._min_sites and step < self._study.num_steps:
                 continue
             by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]

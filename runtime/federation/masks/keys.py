@@ -1,11 +1,13 @@
 """Derives the masks from the sites' keys, and applies them.
 
-Each site makes an *offer*. It has the site's lasting P-256 public key, a fresh X25519
-public key, and `min_givers`, the fewest sites over which its held-out metrics may be
-summed. The site signs the last two with its lasting key, so the coordinator cannot
-replace them. From the offers of all sites, each pair of sites derives a secret. For
-each message, HKDF turns that secret into an AES-256-CTR stream, which the site with the
-lower index adds and the other subtracts.
+Each site makes an *offer*. It has the public half of the site's *lasting key*, the
+P-256 key with which the site enrolled and which it keeps on disk. It also has a fresh
+X25519 public key, and `min_givers`, the fewest sites over which its held-out metrics
+may be summed. The site signs the last two with its lasting key, so the coordinator
+cannot replace them. From the offers of all sites, each pair of sites derives a secret.
+For each message, the key derivation function HKDF turns that secret into a key, and the
+cipher AES-256-CTR expands the key into random bytes. These are the mask, which the site
+with the lower index adds to its values and the other subtracts.
 
 Site 0 also gives all sites a common key, with which they verify the totals (see
 `tags.py`). It travels as one *seal* for each site, an encryption that only this site
@@ -151,8 +153,9 @@ class Masker:
         0.
         """
         seals = np.zeros((len(self._publics), SEAL_WORDS), np.uint32)
-        # The common key is the secret that site 0 derives with itself, which nobody
-        # else can compute.
+        # Site 0 runs the key exchange with its own public key, and takes the result as
+        # the common key, which nobody else can compute. A site's seal is that key XOR
+        # the secret that site 0 shares with the site.
         if self._site == 0:
             seals[:] = [self._derive_seal(site) for site in range(len(seals))]
             seals ^= self._derive_seal(0)
@@ -173,9 +176,10 @@ class Masker:
     def mask(self, arrays: Sequence[Array], context: str) -> list[Array]:
         """Returns masked arrays, followed by their masked tag.
 
-        The masks cancel only among sites with the same `context` and count of calls.
-        Unsigned arrays are masked modulo their range. An `int32` array holds wide
-        integers, each split along the last dim into *limbs* of 24 bits.
+        The masks cancel only among sites that pass the same `context` and have called
+        this method equally often. In an unsigned array, the addition of a mask wraps
+        around, for example modulo 256 in `uint8`. An `int32` array holds wide integers,
+        each split along the last dim into *limbs* of 24 bits.
         """
         assert self._shared
         self._count += 1
@@ -191,9 +195,9 @@ class Masker:
                 noise = np.frombuffer(stream(x.nbytes), x.dtype.newbyteorder("<"))
                 noise = noise & LIMB_MASK if x.dtype == np.int32 else noise
                 combine(x, noise.reshape(x.shape), out=x)
-        # The low 24 bits of a masked limb are uniformly random, but its overflow
-        # depends on the secret value. The overflow is therefore carried away before
-        # sending.
+        # The low 24 bits of a masked limb are uniformly random, but the bits above them
+        # depend on the secret value and could betray it. They are therefore carried
+        # into the next limb before sending, as in long addition.
         return [*map(_carry, masked)]
 
     def verify(self, totals: Sequence[Array]) -> list[Array]:

@@ -15,8 +15,9 @@ from diamond.compiler.exchange.payloads.limbs import LIMB_BITS, LIMB_MASK, carry
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.failures import RunError
 
-# `LIMIT` has room for the square of any fp32 value, and `UNIT` is fine enough to keep
-# the square of a column's mean exact. Both squares are needed for a column's variance.
+# A column's variance is computed from sums of squares, so squares must be encoded too.
+# `LIMIT`, the bound on a number's size, has room for the square of any fp32 value, and
+# `UNIT` is fine enough to keep the square of a column's mean exact.
 NUM_LIMBS, UNIT, LIMIT = 24, Fraction(1, 2**256), 2**310
 
 

@@ -1,10 +1,10 @@
 """Masks what a site sends, while it describes its data and while it trains.
 
 The masks of a message depend on all that the coordinator has told the site: the scheme,
-the other sites' descriptions, the numbers of the batches to train on, and the totals of
-all earlier sums. A running digest of the batches and totals is called the *transcript*.
-A coordinator that treats one site differently, to isolate its values, gets only noise,
-because that site's masks no longer cancel.
+the other sites' columns and counts of examples, the indices of the batches to train on,
+and the totals of all earlier sums. A running digest of the batches and totals is called
+the *transcript*. A coordinator that treats one site differently, to isolate its values,
+gets only noise, because that site's masks no longer cancel.
 """
 
 import hashlib
@@ -68,14 +68,17 @@ class SiteMasks:
         identity: The site's index and its lasting key.
         scheme: The scheme that the site has agreed to.
         run: The coordinator's name for the run.
-        run_dir: The site's run directory. It stores `file`, which has the transcripts
-            and the agreed code of the sites' keys.
+        run_dir: The site's run directory. A file in it, loaded as the attribute `file`,
+            has the transcript of each checkpoint and the agreed *code*. That code is a
+            short digest of all sites' public keys, which their users compare to rule
+            out a forged key.
         policies: The site's own policies. A policy's setting `roster` may state the
             code of the sites' keys, and the user is then not asked to confirm that
             code.
         agree: Shows a text, and returns once the site has agreed to it.
         note: Receives messages for the user.
-        told: A digest of all the answers about the sites' data.
+        told: A digest of all that the coordinator has answered about the sites' data.
+            The masks depend on it, and cancel only if all sites were told the same.
         seals: The key with which all sites verify totals, encrypted for each site. It
             is set once the sites have described their data.
     """
@@ -237,9 +240,10 @@ class DescribingLink:
         masks.seals = seals.reshape(-1, SEAL_WORDS)
         masker.unseal(masks.seals)
         arrays = masker.mask([encode_numbers(sums, "a moment")], masks.told)
-        # If the answer has an earlier offer of this site, the site has restarted since
-        # the totals were computed. The coordinator will just repeat them, so the site
-        # sends zeros.
+        # The coordinator normally returns the keys that this site has just offered. If
+        # it returns older ones, the site has restarted since the totals were computed.
+        # The coordinator then repeats the stored totals and ignores the site's values,
+        # so the site sends zeros.
         if offers[self._site] != masker.offer:
             arrays = [np.zeros_like(x) for x in arrays]
         total = self._ask_total(protocol.Moments, arrays).astype(np.int32)
@@ -265,9 +269,9 @@ class DescribingLink:
 class MaskedLink:
     """A `Link` for the rounds, through which no value of a site passes unmasked.
 
-    It is nearer to the connection than the `GuardedLink`, which checks instructions
-    against the scheme. It therefore gets unchecked instructions, and must not trust
-    them.
+    An instruction from the coordinator passes through this link before it reaches the
+    `GuardedLink`, which checks it against the scheme. This link therefore sees
+    unchecked instructions, and must not trust them.
     """
 
     def __init__(
@@ -334,8 +338,9 @@ class MaskedLink:
         if isinstance(message, rounds.Results) and self._awaits_results:
             results = self._masker.verify(message.arrays)
             self._awaits_results = False
-            # The totals are integers, so their digests are equal even if the sites'
-            # devices round floats differently.
+            # The transcript must be equal at all sites. It is therefore extended by the
+            # integer totals, and not by floats derived from them, which the sites'
+            # devices may round differently.
             hashed = [hashlib.sha256(x.tobytes()).hexdigest() for x in results]
             self._transcript = digest(self._transcript, hashed)
             return rounds.Results(results)

@@ -8,7 +8,7 @@ The weights r and the pad come from a key that all sites have and the coordinato
 The formula is linear and no honest sum overflows, so the tag of the total equals the
 total of the tags, which each site checks. To add d to a total unnoticed, the
 coordinator has to guess sum_j r_j d_j, and succeeds with a chance of 2^-63. The pad is
-new for each message, and hides what a tag would reveal about r.
+a random number that is new for each message, and hides what a tag would reveal about r.
 
 References: M. Wegman, L. Carter, New Hash Functions and Their Use in Authentication and
 Set Equality, 1981.
@@ -32,9 +32,11 @@ Stream = Callable[[int], bytes]  # A stream returns its next random bytes.
 def draw_weights(stream: Stream) -> Array:
     """Returns four rows of random 16-bit weights, each as long as a chunk.
 
-    `compute_tag` reduces each chunk to four weighted sums, and multiplies each of these
-    by a fresh 64-bit number. These products form the weights r of the formula, without
-    a random number having to be drawn for every value.
+    `compute_tag` cuts the values into chunks of `CHUNK`. It reduces each chunk to four
+    weighted sums, one for each row, and multiplies each sum by a fresh random 64-bit
+    number. A value's weight r in the module's formula is thus the sum of four products
+    of a 16-bit and a 64-bit number. This needs only four new random numbers for a
+    chunk, and not one for every value.
     """
     return np.frombuffer(stream(8 * CHUNK), "<u2").reshape(4, CHUNK).astype(np.int64)
 

@@ -2,7 +2,7 @@
 
 Masks cancel only in a sum over all sites. Every site therefore takes part in every
 round, and all resume from a checkpoint that each of them has. Losses and metrics arrive
-masked too, and are decoded once the last site has sent its share.
+masked too, so only their totals can be read, once all sites have sent theirs.
 """
 
 from collections.abc import Sequence
@@ -63,7 +63,11 @@ def _move_to_array(plain: Expected, field: str, size: int) -> Expected:
 
 
 class MaskedTransport(SiteTransport):
-    """A `SiteTransport` whose sites all start from a checkpoint of their own."""
+    """A `SiteTransport` for a run with masked sums.
+
+    Each site resumes from its own checkpoint, since passing one site's state to another
+    would show it unmasked to the coordinator.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

@@ -127,8 +127,8 @@ def find_proxy(target: Address) -> Proxy | None:
     """
     proxies = urllib.request.getproxies_environment()
     url = proxies.get("https")
-    # A loopback address, such as the end of a tunnel, is dialled directly, because a
-    # proxy would take it for its own machine.
+    # A loopback address, such as the local end of an SSH tunnel, is dialled directly. A
+    # proxy that was asked for it would connect to the proxy's own machine.
     if not url or target.is_loopback or _is_exempt(target, proxies.get("no", "")):
         return None
     with contextlib.suppress(ValueError):

@@ -199,9 +199,9 @@ class Authority:
         """Records what has become of the invitation that a site has enrolled with.
 
         The invitation is "held" from the enrolment on, and then works only with the key
-        that the site has enrolled. It is "spent" for good once the site has agreed to
-        the scheme. It is "returned" if the site fails before that, and another key may
-        then enrol with it.
+        that the site has enrolled. It is "spent" once the site has agreed to the
+        scheme, and then stays tied to that key for good. It is "returned" if the site
+        reports a failure before it has agreed, and another key may then enrol with it.
         """
         with self._editing() as listing:
             if (entry := listing.sites.get(site)) and entry.use != "spent":

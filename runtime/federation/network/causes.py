@@ -1,7 +1,8 @@
 """Turns the status of a site's failed gRPC call into an error with advice.
 
-gRPC reports every failure below HTTP/2 as `UNAVAILABLE`, so only the text tells them
-apart. A text that is not recognized is passed on.
+gRPC gives every failure of DNS, TCP or TLS the same status code, `UNAVAILABLE`, so only
+the error's text tells them apart. If that text is not recognized, the user sees it
+without advice.
 """
 
 import contextlib

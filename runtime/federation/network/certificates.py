@@ -4,12 +4,13 @@ A run has two signing keys. The *authority* signs the coordinator's certificate 
 those of the sites, and its public half is the fingerprint in every invitation.
 
 The *enrolment key* lets a new site connect before it has a certificate from the
-authority. It is needed because Python's gRPC server either demands a certificate of
-every client or asks none for one. Every invitation has the seed of the enrolment key,
-with which a new site signs a temporary certificate for its own public key. That
-certificate passes the TLS handshake and proves that the site holds its private key. It
-does not admit the site to the run, because names in certificates are never read, and a
-site is known only by the exact certificate that the authority has on its list.
+authority. It is needed because Python's gRPC server cannot make client certificates
+optional. To check those of enrolled sites, it has to demand one of every client,
+including a new site. Every invitation has the seed of the enrolment key, with which a
+new site signs a temporary certificate for its own public key. That certificate passes
+the TLS handshake and proves that the site holds its private key. It does not admit the
+site to the run, because names in certificates are never read, and a site is known only
+by the exact certificate that the authority has on its list.
 """
 
 import contextlib
@@ -30,12 +31,14 @@ PublicKey = ec.EllipticCurvePublicKey
 
 KEYS_FOLDER = "sites"  # in a run directory
 AUTHORITY, ENROLMENT = "Diamond authority", "Diamond enrolment"
-# TLS verifies this name, whatever the coordinator's address is. It is never looked up.
+# The coordinator's certificate bears this made-up host name, and sites tell TLS to
+# expect it. The certificate thus works at any address. The name is never looked up in
+# DNS.
 COORDINATOR = "coordinator.diamond.invalid"
 _CURVE = ec.SECP256R1()
 _PEM = serialization.Encoding.PEM
-# Certificates are valid for so long that a machine with a wrong clock accepts them too.
-# They never expire, and a site is shut out by revoking its certificate.
+# Certificates are valid from 1960 to 9999, so that even a machine with a wrong clock
+# accepts them. A site is shut out by revoking its certificate, and never by expiry.
 _VALID_FROM = datetime.datetime(1960, 1, 1)
 _VALID_UNTIL = datetime.datetime(9999, 12, 31, 23, 59, 59)
 

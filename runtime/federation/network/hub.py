@@ -46,7 +46,7 @@ class Event(NamedTuple):
         connection: A number that no other connection of this hub has.
         site: The index that the site's certificate stands for.
         content: A message or, as the connection's last event, the reason for its loss.
-            A reason lacks a subject, so that "site 2" can be put before it.
+            A reason begins with a verb, so that "site 2" can be put before it.
     """
 
     connection: int
@@ -135,8 +135,9 @@ class Hub:
     def __enter__(self) -> Self:
         self._authority.record_port(self.port)
         self._server.start()
-        # Errors are ignored here. While the list of sites cannot be read, new
-        # connections are refused, but the connected sites stay.
+        # A background thread rereads the list of sites, and drops those that were
+        # revoked. It ignores a list that cannot be read, so the connected sites then
+        # stay, although new connections are refused.
         self._stack.enter_context(
             repeat_in_background(
                 self._drop_revoked, REVOCATION_SECONDS, ignore=SetupError
@@ -194,8 +195,8 @@ class Hub:
 
         Args:
             connection: The connection's number. Its next event is its loss.
-            reason: Why the site is dropped, as a phrase without a subject. It is sent
-                to the site, which raises `RefusedError` with it and does not dial
+            reason: Why the site is dropped, as a phrase that can follow "site 2". It is
+                sent to the site, which raises `RefusedError` with it and does not dial
                 again.
         """
         if found := self._connections.get(connection):
@@ -205,8 +206,9 @@ class Hub:
     def hurry(self, connection: int, patience: float) -> None:
         """Asks a site for a heartbeat, and ends its connection early if none comes.
 
-        The site may be silent for at least `patience` seconds, or for the usual timeout
-        if that is shorter. A site that is lost in this way dials again.
+        The connection ends early only after at least `patience` seconds of silence. The
+        usual timeout still applies, even if `patience` is longer. A site that is lost
+        in this way dials again.
         """
         if found := self._connections.get(connection):
             found.stream.hurry(patience)
@@ -345,8 +347,9 @@ class Hub:
             abort(grpc.StatusCode.ABORTED, "it is shutting down")
 
     def _drop_revoked(self) -> None:
-        # The connections are copied before the list is read. Otherwise a site that has
-        # just enrolled would seem to be revoked.
+        # The connections are copied before the list is read. In the other order, a site
+        # could enrol and connect between the two, and would seem to be revoked because
+        # the list as read lacks it.
         with self._lock:
             connections = dict(self._connections)
         admitted = self._authority.list_admitted()

@@ -7,8 +7,8 @@ import time
 # gRPC's flow control then makes the peer wait. "Unread" messages have arrived, but the
 # program has not taken them yet.
 MAX_UNREAD_MESSAGES = 64
-# These bytes are divided equally among the peers. The message that crosses the limit is
-# still received whole, so a larger message gets through too.
+# This allowance is divided equally among the peers. Reading pauses only between
+# messages, so a message that is larger than a peer's share still gets through.
 MAX_UNREAD_BYTES = 64 * 2**20
 MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
 # A site that exceeds this rate is told to try again. An initial burst is allowed, which

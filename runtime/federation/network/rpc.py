@@ -25,8 +25,8 @@ from diamond.runtime.federation.network.stream import MAX_FRAME_BYTES
 PROTOCOL_VERSION = 1
 SERVICE, ENROLL, STREAM = "diamond.Coordinator", "Enroll", "Stream"
 VERSION_KEY, SECRET_KEY = "diamond-version", "diamond-secret-bin"
-# This many bytes may be in flight each way, which fills 670 Mbit/s at a round trip of
-# 100 ms.
+# The *window* is the number of bytes that an end may send before the other end has read
+# them. This size allows 670 Mbit/s on a link with a round trip of 100 ms.
 WINDOW_BYTES = 8 * 2**20
 
 Options = list[tuple[str, int | str]]

@@ -51,9 +51,10 @@ class Identity:
 def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identity:
     """Returns the identity that an invitation gives, and keeps it below `directory`.
 
-    Only the first successful call needs the network. With `renews`, a later call also
-    enrols again if it can reach the coordinator. The invitation may have been used from
-    another directory in the meantime, which makes the stored certificate invalid.
+    Only the first successful call needs the network. Later calls reuse the stored
+    certificate. That certificate becomes invalid if the invitation is then used from
+    another directory. With `renews`, a later call therefore enrols again, and falls
+    back on the stored certificate if it cannot reach the coordinator.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -172,9 +173,10 @@ class _Line:
             ("grpc.enable_http_proxy", int(proxy is not None)),
         ]
         if proxy:
-            # `find_proxy` has already chosen the proxy. gRPC would bypass it for hosts
-            # in `no_grpc_proxy`, or in `no_proxy` if the former is unset, so the former
-            # is set to be empty.
+            # `find_proxy` has already decided to use the proxy, and gRPC must not
+            # overrule that. gRPC bypasses a proxy for the hosts in the variable
+            # `no_grpc_proxy`, and reads `no_proxy` only if that variable is unset.
+            # Setting it to an empty text turns both off.
             os.environ["no_grpc_proxy"] = ""  # noqa: SIM112
             options.append(("grpc.http_proxy", f"http://{proxy.address}"))
         if proxy and proxy.authorization:
@@ -217,7 +219,8 @@ class Connection:
         timeout: Seconds of silence after which the connection is lost.
         check: Called on the connection's own thread before a message's arrays are
             allocated. To end the connection, it raises `ValueError` with a text that
-            lacks a subject. The user sees that text after the words "the coordinator".
+            begins with a verb. The user sees that text after the words "the
+            coordinator".
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.

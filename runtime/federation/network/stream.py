@@ -35,20 +35,22 @@ CHUNK_BYTES = 2**16  # A frame of this size takes a quarter of a second at 2 Mbi
 MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
 # After a network outage, TCP may wait as long as the outage lasted before it sends
 # again. The silence is then twice the outage, plus the time between two beats. With
-# this many beats, a connection survives an outage of a third of its timeout.
+# this many beats in each span of the timeout, a connection survives an outage of a
+# third of its timeout.
 BEATS_PER_TIMEOUT = 10
 MIN_BEAT_SECONDS = 0.05
 # Each stream measures silence by counting the ticks of a timer thread. The ticks are
 # far apart to save CPU time, because the coordinator has such a thread for every site.
 TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
-# A peer that `hurry` asks for a beat gets at least the timeout divided by this to
-# answer.
+# `Stream.hurry` asks a peer for an immediate beat, to notice its loss before the
+# timeout. The peer has at least `timeout / ANSWERS_PER_TIMEOUT` seconds to answer.
 ANSWERS_PER_TIMEOUT = 15
-# A peer whose frames have been late before gets more time to answer. The longest delay
-# seen is halved over this many seconds, so that one bad moment is forgotten.
+# A peer whose frames have been late before gets more time for that answer: twice its
+# longest delay. The remembered delay decays with this half-life in seconds, so that one
+# bad moment is forgotten.
 DELAY_HALF_LIFE = 600.0
-# The gRPC call stays open this long after the stream's end, so that the peer can learn
-# why its stream has ended.
+# After a `Stream` has ended, the gRPC call that carried it stays open for up to this
+# long, so that the call's final status can tell the peer the reason.
 LAST_WORDS_SECONDS = 5.0
 
 

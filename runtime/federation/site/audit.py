@@ -1,6 +1,7 @@
 """Keeps a site's `audit.jsonl`, which shows who agreed to what, and what has left.
 
-The log has two kinds of line:
+The log has two kinds of line. An "agreed" line has the text that the user was shown,
+and the names of the columns, categories and classes that may leave:
 
     agreed   who agreed and how, the run and scheme, the text, and the data's names
     sent     a message's kind, size and SHA-256, and its destination

@@ -1,11 +1,11 @@
 """Lets a returning site take the steps that it has missed, from their means alone.
 
 The *means* are the results of an exchange that all sites get alike. The site runs the
-same compiled steps as the others did, but without gradients, and takes the result that
-the coordinator has stored in place of each collective. The state that sites have in
-common follows from those results alone, and so comes out the same in every bit. Nothing
-that the site computes on the way is sent. `coordinator/mean_log.py` is the
-coordinator's side.
+same compiled steps as the others did, but skips the gradients where it can. Wherever a
+step would communicate with other sites, as in an all-reduce, the site uses the result
+that the coordinator has stored. The state that sites have in common follows from those
+results alone, and so comes out the same in every bit. Nothing that the site computes on
+the way is sent. `coordinator/mean_log.py` is the coordinator's side.
 
 The means arrive in *laps*, each of which brings the site up to the latest exchange at
 that time. A *history* is a random name that is drawn whenever training starts or
@@ -93,8 +93,9 @@ class IdleState:
         if self._optimizer is None:
             self.note(f"catching up from step {step:,} by the means that it missed")
             self._optimizer = self._copy_own_optimizer(self._state)
-            # Even without gradients, momentum would move the replica in every missed
-            # step. It is set to zero for now, and `take` restores it.
+            # Even without gradients, the optimizer's momentum would move the site's
+            # parameters in every missed step. The momentum is therefore set to zero for
+            # now, and `take` restores it.
             zeros = {
                 name: np.zeros_like(array)
                 for name, array in self._optimizer.items()
@@ -123,9 +124,10 @@ class IdleState:
         group, results = self._check(means, end), deque(means.arrays)
 
         def answer(is_last: bool, sent: Sequence[Contribution]) -> list[Array]:
-            # The coordinator stores only the results that all sites get alike. Any
-            # other result affects only its receiver's residuals of compression, and not
-            # the common state, so the site's own operand can stand in for it.
+            # The coordinator stores only the results that all sites get alike. A result
+            # that differs by site, such as that of an all-to-all, is not needed to
+            # rebuild the common state. It affects only its receiver's error feedback,
+            # so a placeholder made from the site's own input will do.
             return [
                 results.popleft().reshape(x.shape) if c.kind in SHARED_KINDS else x
                 for c, x in zip(sent, loop_back(len(group), is_last, sent), strict=True)

@@ -75,9 +75,10 @@ class SiteDuties:
         self.trial_batch = make_zeros(shapes) if is_secret else self.read_shard(0)
         self.idle = IdleState(study, models, self.trial_batch, progress.note)
         self._measure = make_site_measure(self._program, study.binned)
-        # For `auroc`, the site sends counts of each class, which its policy forbids if
-        # a class has too few examples. This call checks that now, so that the site does
-        # not fail only at its first evaluation.
+        # For the metric `auroc`, the site sends how many held-out examples of each
+        # class fall into each bin of scores. Its policy forbids that if a class has too
+        # few examples. This call checks that now, so that the site does not fail only
+        # at its first evaluation.
         if study.binned:
             examples, rows = self._read_held_out()
             study.binned.mark_targets(examples["y"][rows])
@@ -96,7 +97,8 @@ class SiteDuties:
     def put_back(self, count: int) -> None:
         """Takes back the last `count` batches, which an interrupted round has not used.
 
-        Under differential privacy, they then do not count against the privacy budget.
+        Under differential privacy, every batch that is drawn counts against the privacy
+        budget, the policy's limit on `epsilon`. Batches that are taken back do not.
         """
         if count and (rationed := find_rationed(self._batches)):
             rationed.put_back(count)
@@ -132,9 +134,11 @@ class SiteDuties:
         common = dict(zip(self._study.list_common(int(arrays[0])), arrays, strict=True))
         state = replace_arrays(state, common)
         plan, step = self._study.session.plan, int(state.step)
-        # Exchanges among the site's own devices measure progress from an anchor, a copy
-        # of the parameters that were just replaced. They are therefore restarted, with
-        # the new parameters as their anchor.
+        # A site with several devices may also have exchanges among them, which measure
+        # each replica's change from an anchor. That anchor still holds the site's old
+        # parameters, so the jump to the adopted ones would count as training progress.
+        # These exchanges are therefore restarted, with the new parameters as their
+        # anchor.
         inner = frozenset(
             exchange.name
             for exchange in plan.exchanges
@@ -156,11 +160,13 @@ class SiteDuties:
         if mean:
             model = import_replica(state, mean, self._program.executables.frozen)
         if instruction.saves:
-            # `mean` is the average of the sites' replicas, if they differ. Training
-            # resumes exactly only from the site's own replica, but only the mean can be
-            # the run's result. The mean is therefore saved at the last step, and at any
-            # step if `keep` (the best checkpoint) or `stop` (early stopping) may choose
-            # it.
+            # `mean` is the average of the sites' models if they differ, and empty
+            # otherwise. A checkpoint normally has the site's own model, since training
+            # resumes exactly only from that. But only the average can be the run's
+            # result. The average is therefore saved instead at the last step. If the
+            # scheme has `keep` (the best checkpoint) or `stop` (early stopping), any
+            # evaluated step may become the result, so the same goes for all those
+            # steps.
             may_be_result = (
                 step >= self._study.num_steps or scheme.train.keep or scheme.train.stop
             )

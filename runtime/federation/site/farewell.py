@@ -58,10 +58,11 @@ def check_room(
     A policy's setting `bytes` limits what the site sends in the whole run.
 
     Raises:
-        InvalidSchemeError: If the rounds and the preprocessing exceed the limit. If
-            only the model does not fit, the user gets a warning instead, since the
-            limit may be meant to allow only compressed updates, and another site can
-            send the model.
+        InvalidSchemeError: If the messages of the rounds and the JSON that goes with
+            the model already exceed the limit. If the limit is exceeded only once the
+            model's weights are added, the user gets a warning instead, since the limit
+            may be meant to allow only compressed updates, and another site can send the
+            model.
     """
     inputs, model = len(encode_inputs(study)), count_bytes(study.replica_layouts)
     total = study.estimate_sent_bytes() + inputs + model

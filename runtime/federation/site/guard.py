@@ -1,9 +1,10 @@
 """Checks every instruction of the coordinator against the scheme that a site accepted.
 
-The site's policy has approved the scheme, and nothing else. The site therefore refuses
-whatever the scheme does not call for: other examples, a shorter round, an extra
-evaluation, or an unscheduled request for its parameters or its training state. Each of
-these could reveal more about its data than the agreed updates do.
+The site's policy was checked against the scheme, so it protects the site only as long
+as the run follows that scheme. The site therefore refuses whatever the scheme does not
+call for: other examples, a shorter round, an extra evaluation, or an unscheduled
+request for its parameters or its training state. Each of these could reveal more about
+its data than the agreed updates do.
 """
 
 from collections.abc import Sequence
@@ -161,8 +162,9 @@ class GuardedLink:
         step = given.clock
         has_state = self._end is not None and AdoptState not in self._awaited
         require(
-            # A restored checkpoint may lie between two exchanges, because a finished
-            # run that is given more steps resumes where it ended.
+            # A round normally begins right after an exchange. A round that restores a
+            # checkpoint need not, because a run may have ended between two exchanges,
+            # and resumes there if it is given more steps.
             given.step == step and (study.is_round_end(step) or given.restores),
             f"a round that begins between two exchanges, at step {step:,}",
         )
@@ -178,7 +180,8 @@ class GuardedLink:
             require(has_state and step == self._end, f"a jump to step {step:,}")
         # A round has to have its full length. With a shorter or empty round, the
         # coordinator could hand the site a crafted state, and have it evaluate or send
-        # that state with little or no training in between.
+        # that state with little or no training in between. The answer could then reveal
+        # more about the site's data than an agreed update does.
         end = step if given.ends_run else study.find_round_end(step)
         batches: Sequence[int] = range(step, end)
         # If the scheme skips batches that gave a NaN or an infinity, later batches

@@ -2,9 +2,9 @@
 
 The site dials the coordinator, and dials again whenever the connection breaks. It
 agrees to the scheme and compiles its steps only once, and does not repeat either on a
-new connection. Every message passes through these links, from the *member*, the site's
-training loop, out to the connection. `MaskedLink` is there only in a run with masked
-sums.
+new connection. Every message passes through these *links*, wrappers that each do one
+job and pass the message on. They are listed from the *member*, the site's training
+loop, out to the connection. `MaskedLink` is there only in a run with masked sums.
 
     ProgressLink -> GuardedLink -> CatchUpLink -> MaskedLink -> PiecewiseLink
     -> LeavingLink -> MeteredLink
@@ -93,8 +93,8 @@ class JoinOptions:
         load: Parses the coordinator's scheme, and checks it against the site's policy.
         ask_consent: Shows a text to the user, and returns how the site has agreed to
             it. It raises if the site does not agree.
-        policies: The site's policies, each by the path of the ledger that counts the
-            bytes sent under it.
+        policies: The site's policies. The key of each is the path of its ledger, the
+            file that counts the bytes sent under that policy.
         plugins: The digest of each plugin, from `digest_plugins`.
         timeout: Seconds of silence after which the site dials again.
         who: The person or account that agrees, for the log.
@@ -303,8 +303,9 @@ class _Site:
     def _obtain_files(self, link: Link, scheme: Scheme) -> None:
         """Fetches an imported model that the site lacks, once the user has agreed.
 
-        The site has opened none of its data at this point, so the text that the user
-        agrees to has no exact sizes yet.
+        The run cannot be planned without the model, so this first text for the user
+        cannot say how many bytes will leave the site. The user is asked again once the
+        model is there, before anything about the data is sent.
         """
         root, listing, site = self._options.root, self._listing, self._identity.site
         folder, policies = get_folder(scheme.model), (*self.meter.policies.values(),)
@@ -399,9 +400,10 @@ class _Site:
             warm_up_island(study.island, self._duties.trial_batch)
         if not saved_step:
             self._duties.show_start()
-        # This limits the size of incoming messages. The largest is a sparse exchange,
-        # which gathers indices and values from every site. The bound can be generous,
-        # since it only keeps a coordinator from exhausting the site's memory.
+        # This limits the size of incoming messages. The largest is the result of an
+        # exchange with a sparse codec, such as top-k, which has indices and values from
+        # every site. The bound can be generous, since it only keeps a coordinator from
+        # exhausting the site's memory.
         shapes = study.session.data.example_shapes().values()
         batch = [(x.dtype.name, x.shape) for x in shapes]
         own_bytes = count_bytes([*study.list_common_layouts(0), *batch])

@@ -1,9 +1,10 @@
 """Lets a site stop a differentially private run without wasting privacy budget.
 
 Some runs need every site, such as those with masked sums. Losing a site then sends all
-sites back to their last checkpoint. Every step that they repeat counts against their
-privacy budgets. A site that gets a stop signal therefore finishes its round, and sends
-Leave. The coordinator then has all sites save, and waits until they are back.
+sites back to their last checkpoint. Every step that they repeat releases another noisy
+update, and so uses up more of the `epsilon` that their policies allow, their *privacy
+budget*. A site that gets a stop signal therefore finishes its round, and sends Leave.
+The coordinator then has all sites save, and waits until they are back.
 """
 
 import contextlib
@@ -72,7 +73,7 @@ class LeavingLink:
             self._stop()
 
     def send(self, message: Message) -> None:
-        """Forwards a message, after a Leave if it ends the site's last round."""
+        """Forwards a message. If a stop is pending, Leave precedes a round's end."""
         # A site sends Ready after a rollback. Nothing is then left to save, so a stop
         # that was put off takes place at once.
         if isinstance(message, Ready):

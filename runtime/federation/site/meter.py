@@ -1,8 +1,9 @@
 """Counts every byte that leaves a site, and enforces the limits of its policies.
 
-Bytes are recorded on disk before they are sent, so a killed process can only count too
-many. `MeteredLink` is the link next to the connection. It therefore also writes the
-audit log, and decodes the coordinator's messages for all the links above it.
+A message's bytes are recorded on disk before it is sent, so a crash cannot leave a sent
+message uncounted. `MeteredLink` wraps the connection itself, so it is the last to see
+an outgoing message and the first to see an incoming one. It therefore also writes the
+audit log, and decodes the coordinator's messages for the rest of the site's code.
 """
 
 import contextlib
@@ -31,8 +32,8 @@ class Meter:
         run_dir: Where `site_file` is saved.
 
     Attributes:
-        policies: The policies to enforce, each by the path of the ledger in which the
-            bytes of a day are counted.
+        policies: The policies to enforce. The key of each is the path of its ledger,
+            the file that counts the bytes sent under that policy in a day.
     """
 
     def __init__(self, site_file: SiteFile, run_dir: Path) -> None:

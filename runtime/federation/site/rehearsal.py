@@ -1,8 +1,9 @@
 """Checks a site's data and policy as `join` does, but without a coordinator.
 
-A site can thus find its mistakes, and read what would leave it, before the study
-begins. The run is planned as if all sites had this site's data, and nothing is sent. If
-the site has a file that describes how to read its table, that file is checked too.
+A site can thus find its mistakes, and read what would leave it, before the coordinator
+serves the run. The scheme is planned as if all sites had this site's data, and nothing
+is sent. If the site has a file that describes how to read its table, that file is
+checked too.
 """
 
 from collections.abc import Callable, Mapping
@@ -49,7 +50,8 @@ def rehearse_site(
 
     data, study = setup.open_alone(keep_scans)
     reading, values = describe_reading(data.fingerprint.preprocessing), list[str]()
-    # The columns' scales and categories let the user spot a wrong unit or coding.
+    # An overview of the columns, with their means, deviations and categories, lets the
+    # user spot a wrong unit, or codes such as 1 and 2 where 0 and 1 were agreed.
     if reading and scans:
         compare_sites({site: scans[site]}, scheme.data, values.append)
     parts = (

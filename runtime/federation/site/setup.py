@@ -1,10 +1,11 @@
 """Opens a site's data for a served scheme, and agrees on statistics with the others.
 
-The site first plans a *preview* of the study, as if all sites had its data, so that its
-user can see what would leave. After consent, it sends its *scan* (statistics of its
-columns, or names of its classes) and its *summary* (counts and shapes of its examples).
-The coordinator answers with those of all sites. From these, the site scales its columns
-as all sites do, and plans the real study.
+A *study* is a scheme that has been planned for the sites' data. The site first plans a
+*preview* of it, as if all sites had its data, so that its user can see what would
+leave. After consent, it sends its *scan* (statistics of its columns, or names of its
+classes) and its *summary* (counts and shapes of its examples). The coordinator answers
+with those of all sites. From these, the site scales its columns as all sites do, and
+plans the real study.
 """
 
 import contextlib
@@ -45,8 +46,8 @@ class SiteSetup:
         scheme: What the coordinator serves, which `policies` allow.
         site: The site's index.
         root: The directory of the site's data.
-        policies: The site's policies, each by the path of the ledger that counts the
-            bytes sent under it.
+        policies: The site's policies. The key of each is the path of its ledger, the
+            file that counts the bytes sent under that policy.
         has_own_policy: Whether the site has a policy of its own, beside any in the
             scheme.
         note: Receives messages for the user.
@@ -97,9 +98,9 @@ class SiteSetup:
             own = scan()
             show(self._preview(), own[self.site])
             scans = self._gather(link, protocol.Scan(own[self.site])).values
-            # The site uses the scans in the answer, and discards its own. If it has
-            # come late, the answer lacks its statistics, and it must still scale its
-            # columns as the others do.
+            # All sites must scale their columns alike, so each uses only the scans in
+            # the coordinator's answer, and discards its own. The two differ if the site
+            # has joined after that answer was settled.
             own[self.site] = None
             return [scans] * self._num_sites
 
@@ -125,9 +126,10 @@ class SiteSetup:
         # alone, so it is replaced by the current count.
         gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
-        # The policy is checked again, since it forbids sums that single out a few rows.
-        # With the means and categories of all sites, a sum may cover other rows than in
-        # the preview.
+        # For a model that learns by sums, the policy forbids sending a sum to which
+        # only a few rows contribute. Which rows contribute depends on how the columns
+        # are centred and encoded. That now follows the means and categories of all
+        # sites, and not the preview's, so the policy is checked again.
         self._check(study)
         preflight(study.session, self.note, self._num_sites)
         return study, answer.has_changed
@@ -149,9 +151,10 @@ class SiteSetup:
         check_run(study.session.scheme, self.policies.values(), total)
 
     def _list_policies(self) -> list[Policy]:
-        # A site without a policy of its own gets the default one, so that a policy in
-        # the coordinator's scheme cannot lower `rows`, the fewest rows that a value
-        # sent by the site may be computed from.
+        # A policy's setting `rows` is the fewest rows from which a value that leaves
+        # the site may be computed. A site without a policy of its own is given the
+        # default policy. Otherwise a policy in the coordinator's scheme would be the
+        # only one, and could set `rows` below the default.
         return [*self.policies.values(), *([] if self.has_own_policy else [Policy()])]
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
