@@ -68,7 +68,9 @@ class Disk:
     def check_for_ledger(self) -> None:
         """Raises `SetupError` unless a write is durable as soon as it returns.
 
-        The records of a privacy budget and of a daily quota of traffic depend on that.
+        A *ledger* is a file that records how much of a privacy budget, or of a daily
+        quota of traffic, has been used. If a crash lost its last records, the resumed
+        run could exceed the limit.
         """
         if not self.is_shared:
             raise SetupError(
@@ -86,8 +88,8 @@ class Disk:
         return peers if self.is_shared else EveryRank(peers)
 
 
-# A copy's home knows what it has fetched and whether it is uploading, so one object is
-# kept for each copy and reused.
+# The home of a bucket's local copy remembers what it has fetched and whether it is
+# uploading, so one object is kept for each copy and reused.
 _copies: dict[Path, Disk] = {}
 _home_of_copies: type[Disk] | None = None
 
@@ -106,7 +108,9 @@ def find_home(path: Path) -> Disk:
     """
     if not is_copy(path):
         return Disk(path)
-    # To treat a copy as a disk would lose the run when the copy is deleted.
+    # If no class for buckets is set, the user has named the local copy and not its URL.
+    # That is refused, since a `Disk` would upload nothing, and whatever the run wrote
+    # would be lost when the copy is deleted.
     if _home_of_copies is None:
         raise SetupError(f"{path} is only a copy of a bucket: give the bucket's URL")
     if re.fullmatch(r"student-\d+", path.name) and path.parent in _copies:

@@ -1,4 +1,4 @@
-"""Counts distinct rows, so that no statistic leaves a site that covers too few.
+"""Counts distinct rows, so that each statistic that a site sends covers enough.
 
 A site is one holder of data, and its policy may demand that every statistic cover a
 minimum number of rows. Copies of one row would reveal as much as the row itself, so
@@ -20,6 +20,9 @@ ReadRow = Callable[[int], Hashable]
 
 class RowTally:
     """Counts the distinct rows of several sets, reading no more rows than it must.
+
+    A set holds the rows behind one statistic, such as the rows of one class. Once a set
+    has `min_rows` distinct rows, its further rows are not read.
 
     Example:
         >>> tally = RowTally(2, read_row="aabc".__getitem__)
@@ -47,8 +50,9 @@ class RowTally:
     def add_departures(self, rows: Integers, x: np.ndarray, usual: np.ndarray) -> None:
         """Adds the rows that differ from the `usual` value of each column of `x`.
 
-        Each column has its own set, named by its index. If few rows differ, the
-        column's mean would give their values away.
+        `x` has the values of the rows with the indices `rows`, and `usual` has each
+        column's most common value. Each column has its own set, named by its index. If
+        few rows differ, the column's mean would give their values away.
         """
         departs = (x != usual) & ~(np.isnan(x) & np.isnan(usual))
         for column in np.flatnonzero(departs.any(axis=0)):

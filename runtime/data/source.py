@@ -43,11 +43,13 @@ class Source(NamedTuple):
         read: Reads the files that a scheme's `data` block names. Only the other
             functions here, and a policy's checks, need to understand its result.
         open: Turns a result of `read` into a dataset. If the options have a partition,
-            the examples are dealt to the given number of sites.
+            it divides the examples among sites, whose number is the third argument.
         scan: Returns what a site tells the others of its result of `read`, as JSON.
         agree: Merges the scans, and returns the function that opens each local site. It
-            takes the scheme, the local sites' results of `read`, a scan or None for
-            each site, and whether each site has sent its own scan.
+            takes the scheme, the local sites' results of `read`, each site's scan (None
+            if the site is absent), and a flag. The flag is false if some site's data
+            has not been scanned, in which case a value that no scan lists may still
+            exist.
     """
 
     read: Callable[[Any, ReadOptions], Any]

@@ -132,8 +132,9 @@ def _find_scope(tokens: Iterable[Token]) -> _Scope:
         elif token.type not in ("NEWLINE", "SEMICOLON"):
             scope.statement.append(token)
         elif scope.statement[-2:] != [",", "then"]:
-            # The lexer drops line ends between matching brackets. Any `(` or `[` that
-            # is open here was therefore never closed, and ends with the statement.
+            # This token is a line end or a `;`, which ends the statement. The lexer
+            # drops line ends between matching brackets, so a `(` or `[` that is still
+            # open here is taken as never closed, and its scope ends too.
             scopes = [each for each in scopes if each.bracket in ("", "{")]
             scopes[-1].statement = []
     return scopes[-1]

@@ -56,8 +56,8 @@ class Document:
     def diagnostics(self) -> tuple[Diagnostic, ...]:
         """The errors and warnings that `diamondc check` reports for this text.
 
-        The command also warns of missing files of pretrained weights, which are not
-        looked for here.
+        One warning is left out: the command also reports files of pretrained weights
+        that are missing from the disk, and the editor does not look for those.
         """
         try:
             if self.parsed.file.find_block("site") and is_site_data(self.source):

@@ -1,8 +1,10 @@
 """Turns a diagnostic's help line into an edit, if it spells out what to write.
 
-A help line is written for people, and its text need not belong exactly where the
-diagnostic points. So only the phrases that are listed here become edits. An edit is
-first tried on a copy of the text, and is offered only if the diagnostic then goes away.
+A *diagnostic* is an error or a warning that underlines some text, and its *help line*
+gives advice, such as "did you mean `steps`?". That advice is written for people, and
+what it quotes is not always a replacement for the underlined text. So only the phrases
+that are listed here become edits. An edit is first tried on a copy of the text, and is
+offered only if the diagnostic then goes away.
 """
 
 import re
@@ -92,7 +94,9 @@ def _read_help(document: Document, diagnostic: Diagnostic, span: Span) -> Fix | 
     """Returns the edit that a diagnostic's help spells out, without trying it."""
     code, advice = diagnostic.code, diagnostic.help or ""
     if code in ("D004", "D012"):  # a forbidden character, or an unmatched bracket
-        # Removing a stray line end could pull the next statement into a comment.
+        # No fix is offered if the faulty character is white space, such as a lone
+        # carriage return. The user may have meant it to end a comment, and removing it
+        # would make the next statement a part of that comment.
         is_gap = document.text[span.start : span.stop].isspace()
         return None if is_gap else Fix("Remove it", span, "")
     for token_fix in TOKEN_FIXES:

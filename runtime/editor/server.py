@@ -67,7 +67,7 @@ def _list_diagnostics(document: Document, uri: str) -> list[Any]:
         return [_to_diagnostic(document, uri, each) for each in document.diagnostics]
     except Exception as error:
         # A crash of the checks is shown as a diagnostic. Otherwise the editor would
-        # keep showing those of the previous text, as if they still applied.
+        # keep showing the diagnostics of the previous text, as if they still applied.
         traceback.print_exc()
         message = f"diamondc has a bug, and cannot check this text: {error!r}"
         return [types.Diagnostic(_to_range(document, None), message, source=NAME)]

@@ -2,8 +2,9 @@
 
 A *term* is a named choice with arguments, such as `adamw(lr = 1e-3)`. Terms that can
 stand in the same place form a *family*, such as the optimizers. A *field* is one
-argument of a term, or one setting of a block. Every call reads the language's own
-tables, so new terms and those of plugins appear without a change here.
+argument of a term, or one setting of a block. The functions here read the checker's
+tables of terms each time they are called, so new terms and those of plugins appear
+without a change here.
 """
 
 import inspect
@@ -26,7 +27,8 @@ from diamond.dsl.vocabulary.registry import FAMILIES
 
 # `FAMILIES` lists the terms of each family, except that optimizers and learning rate
 # schedules have tables of their own. A constant that is defined with `let` may hold a
-# term of any family.
+# term of any family, so `CONSTANT` describes it as a field for which all terms are
+# offered.
 SIGNATURES = {"optimizer": OPTIMIZERS, "schedule": SCHEDULES}
 ANY_FAMILY = "any"
 CONSTANT = Field("let", ArgumentSpec(family=ANY_FAMILY), object, MISSING)

@@ -66,8 +66,9 @@ def convert_for_training(
 ) -> UserParts:
     """Returns the user's `parts`, with a PyTorch model or loss wrapped for JAX.
 
-    `has_own_data` says that the data comes from Python, and so keeps its layout.
-    Diamond's own images are moved to PyTorch's layout, with the channels first.
+    Images that Diamond reads have their channels last, and are transposed for a PyTorch
+    module, which expects them first. `has_own_data` says that the user passes the data
+    from Python instead, in which case nothing is transposed.
 
     Raises:
         ValueError: If the scheme cannot train a PyTorch model.
@@ -80,10 +81,11 @@ def convert_for_training(
     is_torch_loss = is_torch_module(loss)
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
         # Whether the loss is written in PyTorch or in JAX is decided by the packages
-        # that its code names. A trial call could not tell, since a method such as
-        # `.var()` runs in both libraries, with different results. If the code names
-        # both or neither, the loss counts as PyTorch only if the model is a PyTorch
-        # module.
+        # that its code names. Calling the loss on JAX's arrays to see whether it fails
+        # would not settle this: a method such as `.var()` exists in both libraries, so
+        # PyTorch code could run and silently give other results. If the code names both
+        # or neither, the loss counts as PyTorch for a `torch.nn.Module`, and as JAX for
+        # a model of `diamondc import`.
         plugin = getattr(loss, "__self__", None)
         code = plugin.function if isinstance(plugin, PluginLoss) else loss
         packages = _list_packages(code)

@@ -95,9 +95,10 @@ class _Traces:
         if owner is not None:
             return _fill(result, owner.run_graph(graph, arrays))
         pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
-        # An input that is returned unchanged must stay the same object. `describe_call`
-        # finds out which arrays of a batch the loss passes to the model, and it
-        # recognizes them by their identity.
+        # If the graph returns one of its inputs unchanged, the caller gets the original
+        # object and not an equal copy. `describe_call` in
+        # `tasks/user_code/model_inputs.py` depends on that: it finds out which arrays
+        # of a batch the loss passes to the model by comparing the objects' identities.
         outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
         return _fill(result, outputs)
 
@@ -118,10 +119,10 @@ class _Traces:
 class _LossTraces(_Traces):
     """The graphs of a loss. A loss that divides a sum by a count becomes a `Mean`.
 
-    The count of valid targets differs between devices and microbatches. A `Mean` keeps
-    the sum and the count apart, so that both are added up over the whole batch before
-    they are divided. An average of the separate quotients would weight the targets
-    unequally.
+    The count, such as that of the targets which are not padding, differs between
+    devices and microbatches. A `Mean` keeps the sum and the count apart, so that both
+    are added up over the whole batch before they are divided. An average of the
+    separate quotients would weight the targets unequally.
     """
 
     def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
@@ -230,13 +231,16 @@ def _compute_logits(model: Any, x: Any) -> Any:
 class TorchLoss:
     """A loss written in PyTorch, as a function of a JAX model and JAX arrays.
 
-    If the model is a PyTorch module too, both are traced as one graph. Otherwise, the
-    loss is traced up to its first call of the model, JAX computes that call, and the
-    loss is traced again with the result, until it returns.
+    If the model is a PyTorch module too, both are traced as one graph. If the model is
+    one that only JAX can run, the loss is traced in parts. It is traced up to its first
+    call of the model, and JAX computes that call. The loss is then traced again from
+    its start, with that result in place of the call. This repeats for each further
+    call, until the loss returns.
 
     Args:
         loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
-        source: The model's PyTorch module. If None, the loss can only call the model.
+        source: The model's PyTorch module, or None if it has none. The loss then gets a
+            plain function as its model, and cannot read layers or weights.
         has_images: Whether `x` has its channels last, and the loss wants them first.
     """
 

@@ -62,7 +62,10 @@ class CachedAttention:
     def size(self) -> int:
         """The number of pieces of `count` tokens that cover the cache.
 
-        The model takes this for the number of devices that share the sequence.
+        In a real `SequenceGroup`, `size` is the number of devices that share the
+        sequence. The model multiplies it by the number of tokens that it holds, to
+        learn how many position embeddings it needs. With this value, those cover the
+        whole cache.
         """
         return -(-self.cache.keys.shape[1] // self.count)
 
@@ -140,8 +143,9 @@ class CachedDecoder:
     ) -> Any:
         """Computes one `part` of the model: "embed", "block" or "head".
 
-        The whole model is traced, and XLA drops what the part does not need. A block's
-        weights are an argument, so all blocks share one compiled program.
+        The whole model is traced, but only the part's result is returned, so XLA
+        removes the computation of the other parts. A block's weights are an argument,
+        so all blocks share one compiled program.
         """
         (tokens, position, x), results = inputs, dict[str, Any]()
         module = self._model.merge(

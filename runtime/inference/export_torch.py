@@ -36,8 +36,10 @@ def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]
     saved = reader.load_arrays(run.step, ("variables/",))
     for name, spec in specs.items():
         if spec.value is not None:
-            # A counter, such as a batch norm's number of batches, is saved for each
-            # replica. The largest is exported.
+            # An integer tensor that changes in training is a counter, such as a batch
+            # norm's number of batches. The checkpoint has one value for each replica,
+            # and the largest is exported. An integer tensor that never changes has its
+            # value in the graph's file.
             counts = saved.get(f"variables/{name.replace('.', '/')}")
             value = spec.value if counts is None else counts.max()
             tensors[name] = value.astype(spec.value.dtype)
@@ -53,11 +55,13 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     # A run on conversations may have used its own chat template, which replaces the
     # model's.
     files |= decode_files(saved.get("pretrained", {}))
-    # If the run is that of a site, these files came from the coordinator. So they are
-    # not trusted, and settings that could load code are dropped.
+    # At a site of a federated run, these files came from the coordinator, which may be
+    # another organization. So they are not trusted, and settings that would make the
+    # library load code are dropped.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
-    # A quantization config can make the library download kernels.
+    # A quantization config is dropped too, since it can make the library download and
+    # run kernels.
     config.pop("quantization_config", None)
     names = [*map(str, saved.get("classes", ()))]
     if len(names) == folder.classes and folder.library == "timm":

@@ -13,10 +13,11 @@ from diamond.runtime.tasks.sums_contract import Records
 def write_table(records: Records, path: Path, command: str) -> None:
     """Writes records as CSV, with all digits of numbers and with text in quotes.
 
-    Text that a spreadsheet would take for a formula is escaped. An existing file is
-    replaced only if it has the same header, since it is then probably an earlier
-    version of this table. Any other file raises an error, which names the `diamondc`
-    subcommand `command`.
+    A record is one row of the table, as a dict by column name. Text that a spreadsheet
+    would take for a formula is escaped. An existing file is replaced only if it has the
+    same header, since it is then probably an earlier version of this table. If another
+    kind of file is at `path`, it is kept and an error is raised. `command` is the
+    subcommand of `diamondc` that the error names.
     """
     keys, text = list(records[0]), io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_NONNUMERIC).writerows(

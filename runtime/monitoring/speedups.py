@@ -1,10 +1,11 @@
 """Draws the result of `diamondc compare --to`, which trains to a target quality.
 
-The upper panel shows the held-out metric against the estimated time, for each compared
-configuration and seed. The lower one shows each configuration's speed-up over the
-first, with its confidence interval. A speed-up compares runs with the same seed.
-Intervals of the times themselves are not drawn, since they can overlap even if one
-configuration is faster with every seed.
+The upper panel shows the held-out metric against training time, for each compared
+configuration and seed. That time is not measured, but computed from the estimated time
+of a step. The lower panel shows each configuration's speed-up over the first, with its
+confidence interval. A speed-up compares runs with the same seed. Intervals of the times
+themselves are not drawn, since they can overlap even if one configuration is faster
+with every seed.
 
 Import this module lazily, since matplotlib is an optional dependency.
 """
@@ -27,8 +28,9 @@ GREY = "#888888"
 def plot_speedups(picture: Mapping[str, Any], path: Path) -> None:
     """Saves the chart, or raises a `SetupError`.
 
-    `runtime/cli/compare_report.py` builds `picture` from plain JSON values, so that it
-    can be stored and drawn again for a report.
+    `picture` holds the title, the target, and each configuration's curves and speed-up.
+    `runtime/cli/compare_report.py` builds it from plain JSON values, so that it can be
+    stored and drawn again for a report.
     """
     rows = picture["rows"]
     names = [_fill(row["name"], 44) for row in rows]
@@ -71,7 +73,8 @@ def _draw_speedups(
 ) -> None:
     """Draws each speed-up with its interval, on a logarithmic axis.
 
-    The grey band around 1 covers the differences that are too small to count.
+    The grey band covers the ratios from `1 / MARGIN` to `MARGIN`. The times are
+    estimates, so a ratio that close to 1 is not reported as a difference.
     """
     ax.axvspan(1 / MARGIN, MARGIN, color=GREY, alpha=0.3, linewidth=0)
     ax.set_xscale("log")

@@ -50,8 +50,9 @@ MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16
 # The remaining time is estimated from this many of the latest logging intervals.
 NUM_INTERVALS = 10
-# Only so many records are read from the end of the log. One would not be enough, since
-# an evaluation may be logged after the losses of later steps.
+# This many records are read from the end of the log of metrics. The last record alone
+# need not have the latest loss or step, since an evaluation may be logged after the
+# losses of later steps.
 NUM_LAST_RECORDS = 100
 _MEMBER_EVENTS = ("started", "begun", "joined", "lost", "saved")
 
@@ -63,8 +64,10 @@ class MemberStatus:
     Attributes:
         rank: Its index along the outermost mesh axis, which for a site is the site's
             number.
-        state: `"awaited"` until it first trains, then `"present"` or `"lost"`. A site
-            is `"connected"` until it agrees to take part, and `"present"` from then on.
+        state: A member is `"awaited"` until it first trains, `"present"` while it takes
+            part, and `"lost"` after it has dropped out. A site has one more state: it
+            is `"connected"` from reaching the coordinator until it agrees to take part,
+            at which point it is `"present"`.
         since_step: The step at which it got into that state.
         times_lost: How often it was lost.
         name: The site's name, if `diamondc invite --name` has given it one.
@@ -101,13 +104,15 @@ class RunStatus:
         process: The `host`, `pid` and `started` time of the training process, if any.
         members: The last known state of each member. The list is empty if the run has
             no coordinator.
-        privacy: The guarantee of a differentially private run. It has `epsilon`,
-            `delta`, the `unit` that is protected, what is `outside` the guarantee, and
-            how many of the `steps` that it covers are `used`.
+        privacy: The guarantee of a differentially private run. Besides `epsilon` and
+            `delta`, it has the keys `unit` (what is protected, such as a row),
+            `outside` (what the guarantee does not cover), `steps` (how many steps the
+            noise is calibrated for) and `used` (how many of those are taken).
         masked: Whether the sites use secure aggregation, so that the coordinator learns
             only the sum of their values.
-        roster: At a site that uses secure aggregation, a code that identifies the group
-            of sites with which it has agreed to add up its values.
+        roster: At a site that uses secure aggregation, a short text that identifies the
+            group of sites with which it has agreed to add up its values. The sites
+            compare it to confirm that they all see the same group.
     """
 
     run: str

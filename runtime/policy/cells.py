@@ -38,14 +38,16 @@ from diamond.runtime.sums.rows import list_blocks, make_rows
 from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.tasks.sums_contract import Columns, StudyRows
 
-# A site needs this many rows for each coefficient of a regression. With fewer, the
-# model fits the rows almost exactly, and so reveals them. DataSHIELD, a system for
-# analyses across hospitals, has the same rule.
+# A site needs this many rows for each coefficient of a regression, or the run is
+# refused. A model with nearly as many coefficients as rows fits those rows almost
+# exactly, and so reveals them. DataSHIELD, a system for analyses across hospitals, has
+# the same rule.
 ROWS_PER_UNKNOWN = 3
 # An error names at most this many of the small cells.
 MAX_NAMED_CELLS = 4
-# A numeric column with few distinct values is checked like a categorical one. To
-# recognize such a column, at most this many of its values are collected.
+# A numeric column with few distinct values is checked like a categorical one (see
+# `_mark_number`). To recognize such a column, its distinct values are collected, up to
+# this many.
 MAX_VALUES = 100
 CHUNK_ROWS = 4096
 
@@ -56,6 +58,7 @@ class _Side(NamedTuple):
     Attributes:
         variables: The columns whose values are counted one column at a time.
         interactions: The groups of columns that the model multiplies with each other.
+            Every combination of their values is counted.
         has_outcome: Whether the column that the model predicts is on this side too.
         power: The highest power of a numeric column that is summed, which is 1 or 2.
     """
@@ -236,10 +239,11 @@ class _SiteTable:
         `num_sums` is the number of sums that the site sends of the column, such as 2
         for its values and their squares.
         """
-        # If a column has only k + 1 values, the number of rows and the sums of the
-        # first k powers reveal how often each value occurs, so each value is a cell.
-        # Otherwise the only cell is the rows that are not 0, since they alone add to
-        # the sums.
+        # Suppose that the site sends k sums of a column, of its first k powers. With
+        # the number of rows, these are k + 1 equations. If the column has at most k + 1
+        # distinct values, the equations can be solved for how often each occurs, so
+        # each value is a cell. Otherwise the only cell is the rows that are not 0,
+        # since they alone add to the sums.
         if 2 <= len(values := self._values[name]) <= num_sums + 1:
             return {f"`{name}={value:.15g}`": x == value for value in values}
         return {f"`{name}` other than 0": x != 0}

@@ -2,8 +2,8 @@
 
 A site is one participant in a federated run, and its policy file may cap its daily
 traffic. All runs under that policy share the quota. They record what they send in one
-*ledger*, a file beside the policy's. In this module, an "exchange" is a step that sends
-anything to other sites.
+*ledger*, a file in the same folder as the policy file. In this module, an "exchange" is
+a step that sends anything to other sites.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -38,7 +38,8 @@ class DailyLimit:
         bytes_at: Maps a zero-based step to the bytes that the site sends in it.
         total_steps: Length of the run.
         final_bytes: The bytes that the last evaluation sends. A finished run repeats
-            that evaluation whenever it is started again.
+            that evaluation whenever it is started again, so these bytes are then
+            charged to the quota once more.
 
     Example:
         >>> import tempfile
@@ -74,16 +75,18 @@ class DailyLimit:
             if step >= self.total_steps and self.final_bytes:
                 return Ledger(self.ledger).charge(self.final_bytes, self.max_bytes)
         elif step <= self._last_step:
-            # The run rolled back and has since repeated one step. Repeated steps send
-            # their bytes again, so they are charged again.
+            # The step number has not advanced, so the run has gone back to a
+            # checkpoint, and has taken one step from there. Repeated steps send their
+            # bytes again, so the reservation starts anew with that step.
             self._reserved_until = step - 1
             self._next_check_step = 0
         self._last_step = step
         if step < self._next_check_step:
             return None
         # The reservation covers the next two exchanges, and the steps that the devices
-        # may have queued after them. Processes can only stop together. By the time this
-        # process asks to stop, the others may have begun the next exchange, and it has
+        # may have queued after them. One exchange would not be enough, since all
+        # processes must stop at the same step. When this process finds its quota used
+        # up and asks to stop, the others may have begun the next exchange, and it has
         # to take part. So that exchange's bytes must already be reserved.
         exchange_step = self._find_exchange(step)
         end = self._find_exchange(exchange_step + 1) + MAX_STEPS_IN_FLIGHT
@@ -163,9 +166,10 @@ def check_run(
 ) -> None:
     """Raises an error if a run's length or traffic violates one of the policies.
 
-    The static checks of the scheme are repeated, since a duration that was given in
-    epochs has only now been converted to steps. `total` is the number of bytes that the
-    site would send, and `in_evaluations` is the part of it that evaluations send.
+    The checks of the scheme's settings against a policy are repeated here, since a
+    duration that was given in epochs can be converted to steps only once the data is
+    open. `total` is the number of bytes that the site would send, and `in_evaluations`
+    is the part of it that evaluations send.
     """
     for policy in policies:
         # An error's labels underline further places in the scheme's file. Here they
@@ -178,8 +182,9 @@ def check_run(
 def allows_extra_evaluations(scheme: Scheme) -> bool:
     """Returns whether a sweep or a comparison may evaluate more often than planned.
 
-    An evaluation sends metrics and perhaps the model. The check against a policy has
-    counted only the planned evaluations, so a scheme with a policy allows no others.
+    An evaluation sends metrics, and also the weights if the sites' models differ and
+    have to be averaged for it. The check against a policy has counted only the planned
+    evaluations, so a scheme with a policy allows no others.
     """
     return scheme.policy is None
 
@@ -208,7 +213,8 @@ def check_varied(scheme: Scheme, paths: Iterable[str]) -> None:
 def find_quota_share(scheme: Scheme, plan: Plan) -> tuple[float, float]:
     """Returns the bytes that one run would send, and the policy's limit on them.
 
-    The trials of a sweep share that limit. Without one, the result is 0 and infinity.
+    The trials of a sweep together must stay within that limit. If the scheme has no
+    policy with a limit on `bytes`, the result is `(0, inf)`.
     """
     if scheme.policy is None or scheme.policy.bytes is None:
         return 0, float("inf")

@@ -2,8 +2,9 @@
 
 A *site* is one holder of data, and a *policy* limits what a run may use and send of
 that data. `check_enforceable` refuses a run that could bypass those limits.
-`limit_passes` checks the sums of a statistical model, and `limit_run` the planned
-traffic. The data itself is checked by `admission.py`.
+A statistical model, such as a regression, is fitted from sums over the rows, and
+`limit_passes` checks that no such sum describes only a few rows. `limit_run` checks the
+planned traffic. The data itself is checked by `admission.py`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -56,8 +57,10 @@ def check_enforceable(
             f"a policy needs a process for each site, but {peers.num_processes} "
             f"processes share the {axis.size} members of `{axis.name}`"
         )
-    # Data that Diamond has yet to open will be checked then. A dataset with absent
-    # sites comes from `open_present_sites`, which has already checked it.
+    # Data that Diamond has yet to open will be checked then. A dataset that lacks some
+    # sites' files was opened for `diamondc explain` by `open_present_sites`, which has
+    # already checked it. Any other dataset comes from the user's Python code, and has
+    # not been checked.
     is_checked = data is None or (isinstance(data, SiteDataset) and data.absent_sites)
     limits = [x for p in policies for x in (p.models, p.files, p.columns, p.rows)]
     if not is_checked and any(limit is not None for limit in limits):
@@ -78,7 +81,8 @@ def limit_run(
     Returns:
         Three values: all policies by the path of their ledger, their daily quotas, and
             the number of steps over which the loss must be averaged before it may leave
-            this process. The loss of a single step may cover too few rows.
+            this process. The loss is averaged because one step's batch may have fewer
+            rows than the policy requires behind any number that is sent.
 
     Raises:
         LegalityError: If a duration that was given in epochs violates a policy.
@@ -107,9 +111,10 @@ def limit_passes(session: Session, root: Path, policies: Sequence[Policy]) -> No
     scheme, passes = session.scheme, session.method.passes
     if (limits := make_limits(scheme, root, policies)) is None:
         return
-    # The policy's checks count the rows behind each sum in the whole table. A pass over
-    # the data must therefore use all rows and not a sample, in which a rare value might
-    # occur in only one row.
+    # The check below counts the rows behind each sum in the site's whole table. To save
+    # time, a fit may normally estimate some sums from a sample of the rows. That is
+    # turned off here, since a value that is common enough in the table could occur in
+    # only one row of the sample.
     passes.min_rows, passes.may_sample = limits.min_rows, False
     absent, columns = passes.data.absent_sites, passes.columns
     for site, data in passes.data.datasets.items():

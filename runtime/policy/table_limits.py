@@ -2,10 +2,11 @@
 
 To turn their tables into the same features, the *sites*, or holders of data, tell each
 other their columns' names, means and categorical values. A site's policy demands that
-each of those rests on a minimum number of distinct rows, which is its setting `rows`,
-so that none describes one person. This module *scans* the table, which computes those
-statistics, and then reads it again to count the rows behind each. `limits.py` has the
-checks that apply to any data.
+each mean is computed from a minimum number of distinct rows, and that each categorical
+value occurs in that many, so that none describes one person. That minimum is the
+policy's setting `rows`. This module *scans* the table, which computes those statistics,
+and then reads it again to count the rows behind each. `limits.py` has the checks that
+apply to any data.
 """
 
 from collections.abc import Iterator, Sequence
@@ -70,8 +71,10 @@ def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
     """Refuses to send column names that may really be the values of a row.
 
     Column names are sent to the other sites. The author of a scheme could declare any
-    line of a file to be its header, and so obtain that line. If the scheme chooses the
-    header, it must therefore spell out the name of each column that it uses.
+    line of a file to be its header, and so obtain that line. So if the scheme says
+    which line is the header, or the header is not the first line, the scheme must spell
+    out the name of each column that it uses. The names then tell its author nothing
+    new.
     """
     config = table.config
     named = {config.target, *config.inputs, *config.categories}
@@ -128,20 +131,22 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
                     and minimum == 1
                     and is_folded(config, name)
                 ):
-                    # The setting `fold` merges rare categories into the value `OTHER`.
-                    # Every site lists that value whether it occurs or not, so it
-                    # reveals nothing. A `minimum` of 1 means that the model is trained
-                    # by gradients, and sends no sums by category either. So the value's
-                    # rows need no count.
+                    # The setting `fold` merges rare categories into the value `OTHER`,
+                    # whose rows need no count here, for two reasons. Every site lists
+                    # that value whether it occurs or not, so the list reveals nothing.
+                    # And `minimum` is 1, as it is for a model that is trained by
+                    # gradients, which sends no sums over the rows of a category.
                     continue
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
             if name in layout.categories and is_used[missing].any():
                 departures.add(name, rows[missing[is_used[missing]]])
 
-    # The name of a set of rows says what it is. A key of `ADVICE` names the training or
-    # held-out rows or those of an update, an integer the rows behind a feature's mean,
-    # and a pair the rows in which a column has one value.
+    # `small` has the names of the sets with too few rows, which are of three kinds. A
+    # key of `ADVICE` stands for the training rows, the held-out rows, or the rows that
+    # a site trains on for one update that it sends. An integer stands for the rows
+    # behind that feature's mean. A pair `(column, value)` stands for the rows in which
+    # the column has that value.
     small, where = tally.list_small(), f"`{config.files}`"
     for cell in sorted(small, key=lambda cell: cell not in ADVICE):
         if cell in ADVICE:
@@ -170,13 +175,14 @@ def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
     """Refuses a filter that differs from a simpler one in only a few rows of a site.
 
     The filter is the setting `where`, a list of conditions that a row must meet.
-    Someone could run the scheme with both filters, and the difference of the two runs'
-    sums would be the sums of those few rows.
+    A simpler filter lacks a condition, or one of the values that a condition lists.
+    Someone could run the scheme once with each of the two filters, and the difference
+    of the two runs' sums would be the sums of those few rows.
 
-    With differential privacy, the noise hides that difference, and a refusal would
-    itself reveal an outlier. The only conditions that are checked then are those with
-    `among`, which lists values of a column, since the other sites learn which of those
-    values occur.
+    With differential privacy, the noise hides that difference, so most conditions are
+    not checked. A refusal would even do harm, by revealing that a few rows fail a
+    condition. Conditions with `among`, which lists values of a column, are still
+    checked, since the other sites learn without noise which of those values occur.
     """
     is_private = table.options.is_private
     cohort, partition, start = table.cohort, table.config.partition, 0
@@ -254,7 +260,9 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
 def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
     """Returns each numeric feature's most common value in the first training rows.
 
-    If all but fewer than `min_rows` rows of the table share a value, it is this one.
+    The aim is to find a value that nearly all rows have, with fewer than `min_rows`
+    exceptions. Such a value fills more than half of the first `2 * min_rows` rows, so
+    no further rows need to be read.
     """
     head = np.empty((0, table.layout.numeric_width))
     for block, _, is_train, counts in _iter_blocks(table):

@@ -1,12 +1,13 @@
 """Finds how much noise a run needs to be differentially private at a given epsilon.
 
-The library `dp-accounting` computes epsilon from the noise, by composing the privacy
-loss distributions (PLD) of all steps. This module searches for the noise, *sigma*,
-which is the standard deviation as a multiple of the clipping norm.
+The *accountant* of the library `dp-accounting` computes epsilon from the noise, by
+composing the privacy loss distributions (PLD) of all steps. This module searches for
+the noise, *sigma*, which is the standard deviation as a multiple of the clipping norm.
 
-The guarantee compares two data sets that differ in one row, which one of them replaces
-with a blank row that adds nothing to a gradient. Both have the same number of rows, so
-that number is public and may set the rate of sampling.
+The guarantee compares two data sets: the real one, and the same with one row replaced
+by a blank row that adds nothing to a gradient. Both have the same number of rows, so
+that number says nothing about the row, and need not be kept secret. The rate of
+sampling may therefore be computed from it.
 """
 
 import functools
@@ -18,14 +19,17 @@ from scipy.optimize import brentq
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import format_extra_command
 
-# The search for the noise moves in strides of the logarithm of sigma. The number of
-# strides is limited, so the search ends whatever epsilons the library's *accountant*
-# computes: at about 15 times less or 700 times more noise than the first guess.
+# The search starts from a guess, and changes the logarithm of sigma by `_STRIDE` at a
+# time until it has passed the solution. The number of strides is limited, so that the
+# search always ends. At about 15 times less noise than the guess, it returns that
+# sigma, which is safe though larger than needed. At about 700 times more, it raises an
+# error.
 _STRIDE, _TOLERANCE = 0.4, 2e-3
 _MAX_STRIDES_DOWN, _MAX_STRIDES_UP = 6, 16
 # The guarantee may fail with probability delta, which must be small beside the chance
-# that a row is sampled at all. So the search limits delta to this factor times the
-# expected number of samples that contain a given row.
+# that a row is sampled at all. So the search uses a smaller delta than the user's where
+# necessary: at most this factor times the number of times that the run is expected to
+# sample a given row.
 MAX_EXPOSED_SHARE = 0.1
 
 
@@ -61,7 +65,11 @@ def import_accounting() -> Any:
 def compute_epsilon(
     mechanism: Mechanism, sigma: float, delta: float, near: float = 1.0
 ) -> float:
-    """Returns an upper bound on epsilon, which is tight if epsilon is about `near`."""
+    """Returns an upper bound on epsilon, for the noise `sigma`.
+
+    `near` is the epsilon that the caller expects, and sets the precision of the
+    computation. The bound is close to the true epsilon if that is about `near`.
+    """
     library, (num_rows, expected, room, steps) = import_accounting(), mechanism
     accountant = library.pld.PLDAccountant(
         library.NeighboringRelation.REPLACE_SPECIAL,
@@ -88,14 +96,16 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
         >>> round(calibrate_sigma(Mechanism(1437, 128, 179, 300), 2.748, 1e-5), 2)
         2.5
     """
-    # If a row is less likely to be sampled than `delta`, the guarantee holds without
-    # any noise, although the sampled rows are then exposed. A smaller delta protects
-    # them too, and can only make the guarantee stronger.
+    # If a row's chance of ever being sampled is below `delta`, the guarantee formally
+    # holds without any noise, although the rows that are sampled are then exposed. So
+    # the noise is calibrated for `strict`, a delta well below that chance. A smaller
+    # delta can only make the guarantee stronger.
     rate = mechanism.expected / mechanism.num_rows
     strict = min(delta, MAX_EXPOSED_SHARE * rate * mechanism.steps)
-    # A run whose delta was lowered samples so few rows that it needs little noise. With
-    # little noise, a fine grid takes the accountant minutes, so the grid is chosen as
-    # for an epsilon of at least 1.
+    # If delta was lowered, the run samples so few rows that it needs little noise. With
+    # little noise, the accountant takes minutes at the fine precision that a small
+    # `near` asks for. So `near` is then at least 1, which may overestimate epsilon but
+    # never underestimates it.
     near = epsilon if strict == delta else max(epsilon, 1.0)
     excesses: dict[float, float] = {}
 

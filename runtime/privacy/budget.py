@@ -1,13 +1,13 @@
 """Keeps a differentially private run within its budget, over restarts and rollbacks.
 
-The noise is calibrated for a fixed number of *draws*, each of which is one secret
-sample. A step that is repeated needs a new draw, so a run has some spare ones. Every
-draw is counted on disk before it is made, and a crash can therefore only count too
-many. A draw is taken off the count again only if no step has used it. The files that
-keep the count are the *ledgers* of `ledger.py`: one in the run's directory, and one
-beside each policy that applies. A batch consists of *parts*, each of which some devices
-of one process sample from their own slice of the rows (`sampling.py`). Each part has a
-count of its own.
+The noise is calibrated for a fixed number of *draws*, each of which is the secret
+random sample of rows for one step. A step that is repeated needs a new draw, so a run
+has some spare ones. Every draw is counted on disk before it is made, so after a crash
+the count may be too high, which is safe, but never too low. A draw is taken off the
+count again only if no step has used it. The files that keep the count are the *ledgers*
+of `ledger.py`: one in the run's directory, and one beside each policy that applies. A
+batch consists of *parts* (`sampling.py`). Each part is sampled from its own slice of
+the rows, for some of the devices of one process. Each part has a count of its own.
 """
 
 import contextlib
@@ -43,8 +43,8 @@ from diamond.runtime.system.notes import as_warning
 # steps takes about 2 % more noise.
 SPARE_SHARE, MIN_SPARE = 0.05, 5
 # To avoid a write at every step, each write to the ledgers *reserves* this share of all
-# draws, by counting them in advance. If the process is killed, the unused ones among
-# them are lost.
+# draws, by counting them in advance. If the process is killed, the reserved draws that
+# it has not made stay counted, and so use up spare steps.
 STEPS_PER_WRITE = 1 / 1000
 # The ledgers store `Sampling.max_sample` under this name.
 _MAX_SAMPLE = "padded rows of a part"
@@ -65,8 +65,8 @@ def locate_budget(traffic_ledger: Path) -> Path:
     """Returns the file of a policy's privacy budget, given that of its sent bytes."""
     if traffic_ledger.name == LEDGER_FILE:
         return traffic_ledger.with_name(PRIVACY_FILE)
-    # Symbolic links are resolved, so that all links to one policy file, such as one in
-    # the folder of each study, share a single budget.
+    # A site may keep one policy file, with a symbolic link to it in the folder of each
+    # project. The links are resolved, so that all those projects share one budget.
     return Path(f"{traffic_ledger.with_suffix('').resolve()}.budget")
 
 
@@ -184,9 +184,10 @@ def _count_reserved(booking: Booking) -> int:
 
 def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
     """Returns `sampling` with the largest sample size that the ledger records."""
-    # A resumed run keeps the limit for which its noise was calibrated. In some stored
-    # runs, that limit includes the rows that pad a sample to a whole number of
-    # microbatches, so it may not fit under another setting of `accumulate`.
+    # A sample's size is random, and is cut off at a limit on which the noise depends.
+    # So a resumed run keeps the limit that it began with. In some stored runs, that
+    # limit was rounded up to a whole number of microbatches. Under another setting of
+    # `accumulate`, a step may have room for fewer rows, and the run is then refused.
     max_sample = booked.sampling.get(_MAX_SAMPLE, sampling.max_sample)
     if max_sample > sampling.room:
         raise SetupError(
@@ -231,8 +232,9 @@ def _list_numbers(
     }
     for site in _list_sites(data):
         numbers[f"rows of site {site}"] = sampling.site_rows[site]
-    # If a site resumed under another number, the count of its draws would start anew.
-    # So the site's number is among those that must not change.
+    # The ledgers count draws by the index of the part, which follows from the index of
+    # the site. If a site resumed under another index, its count would start again at 0.
+    # So that index must not change either.
     if num_processes == 1:
         numbers["first site"] = _list_sites(data)[0]
     return numbers
@@ -305,8 +307,8 @@ def open_batches(
         ledger.runs = {name: wanted}
         ledger.promise = make_promise(scheme, policies.values(), ledger.promise)
     _describe_budget(data, sampling, wanted, note)
-    # A site that joins a coordinator was already shown these figures when it was asked
-    # to take part.
+    # At a site that joins a coordinator, the user has already seen how much of the
+    # policy's epsilon is spent, when asked whether to take part.
     if not is_served:
         _describe_spending(name, wanted, policies, note)
     if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
@@ -385,9 +387,11 @@ def _advise_on_crashes(
             f"stops at step {last_step:,}: to end there in order, set `steps` to it"
         )
     # A crash wastes the most draws just before a checkpoint is complete: those of all
-    # steps since the previous checkpoint, and those made in advance. A run without a
-    # coordinator has read some batches ahead. Sites with a coordinator save only
-    # between rounds, and by then have begun the next round.
+    # steps since the previous checkpoint, and those made in advance. `ahead` is the
+    # number of the latter. Without a coordinator, it is the number of batches that are
+    # read ahead. A site with a coordinator saves only between rounds, and by then has
+    # begun the next round, so it is a round's steps plus the steps of any `delay`
+    # before an exchange is applied.
     period, ahead = 1, DEFAULT_DEPTH
     if is_served:
         outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]

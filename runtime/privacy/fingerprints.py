@@ -1,10 +1,11 @@
 """Gives private data a fingerprint that singles out neither a file nor a row.
 
-A run recognizes its data by a digest of each file, under the file's name, and by a
-checksum of each block that it has read. In a run with the setting `privacy`, these
-would reveal more than differential privacy allows. A file may hold one person's data
-and be named after their record number, a block may be one row, and the list of blocks
-that have been read would give away which rows were sampled, which must stay secret.
+A *fingerprint* lets a resumed run check that its data has not changed. It normally has
+a digest of each file, under the file's name, and a checksum of each *block*, or piece
+of a large file, that the run has read. In a run with the setting `privacy`, these would
+reveal more than differential privacy allows. A file may hold one person's data and be
+named after their record number, a block may be one row, and the list of blocks that
+have been read would give away which rows were sampled, which must stay secret.
 
 So all of them are merged into one digest for the data, or for each site with files of
 its own, before anything is stored or sent to another process. That digest covers every
@@ -47,7 +48,9 @@ def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
     if not (isinstance(data, SiteDataset) and data.summaries):
         merged = _merge(data.fingerprint, CONTENTS_KEY, root, log)
         return replace(rows, fingerprint=merged)  # type: ignore[no-any-return]
-    # Each site has files of its own, and its summary tells the other processes of them.
+    # In this case each site has files of its own. Its *summary*, the description of its
+    # data that goes to the other processes, lists their digests, so those are replaced
+    # too.
     datasets, summaries = dict(rows.datasets), list(data.summaries)
     for site, own in datasets.items():
         merged = _merge(own.fingerprint, f"{CONTENTS_KEY} of site {site}", root, log)

@@ -1,10 +1,11 @@
 """Gives `labels` and `attention_mask` the meaning that they have in `transformers`.
 
 In Hugging Face's `transformers`, the labels of a language model are a copy of the
-inputs, and the model shifts them by one position. Diamond's targets are already the
-next tokens, so such labels are shifted when they are read. Diamond's models also take
-no mask, so the mask is applied here: a language model gets each row's padding moved to
-the row's end, and a classifier gets -1 in place of each padding token.
+inputs, and the model shifts them by one position. Diamond's models do no such shift,
+and expect the target at each position to be the next token. So such labels are shifted
+here, when they are read. Diamond's models also take no mask, so the mask is applied
+here: a language model gets each row's padding moved to the row's end, and a classifier
+gets -1 in place of each padding token.
 """
 
 from typing import Any
@@ -46,7 +47,9 @@ def align_tokens(
         mask = mask[:, :-1]
     if mask is not None and (mask.shape != x.shape or not np.isin(mask, (0, 1)).all()):
         raise DataError(f"`{MASK}` must have a 0 or a 1 for each token of the inputs")
-    if x.shape != y.shape:  # A classifier from `diamondc import` takes -1 for padding.
+    # Targets of another shape than the inputs belong to a classifier. One that
+    # `diamondc import` has converted rebuilds the mask from the tokens that are -1.
+    if x.shape != y.shape:
         return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     shifts = _needs_shift(x, y, name, ignore, log, options.is_private)
@@ -58,7 +61,8 @@ def align_tokens(
                 f"`{name}` counts targets where `{MASK}` is 0: set them to -100, and "
                 f"use {IGNORE}"
             )
-        # No token attends to a later one, so padding on the right needs no mask.
+        # Each row's padding is moved to the row's end. No token attends to a later one,
+        # so the real tokens cannot see it there, and no mask is needed.
         order = np.argsort(mask == 0, axis=1, kind="stable")
         x, y = (np.take_along_axis(array, order, 1) for array in (x, y))
     if shifts:
@@ -111,8 +115,8 @@ def _is_close_call(y: Any, counts: Any, same: Any, following: Any) -> bool:
     """Returns whether replacing one row could tip the decision towards shifting.
 
     A differentially private run refuses labels that are so close to being shifted,
-    since one row must not decide how all the others are read. If the run accepts two
-    data sets that differ in one row, it therefore shifts both or neither.
+    since one row must not decide how all the others are read. Of two data sets that
+    differ in one row and are both accepted, either both are shifted or neither is.
 
     Args:
         y: The labels, `[rows, tokens]`.
@@ -127,8 +131,8 @@ def _is_close_call(y: Any, counts: Any, same: Any, following: Any) -> bool:
         same.sum() + margin > counts.sum() / 2
         and same[:, :-1].sum() + margin > following.sum()
     )
-    # Labels that differ from their inputs prevent the shift if they have several
-    # values. If that holds for the even rows and also for the odd rows, it still holds
-    # after any one row is replaced.
+    # Nothing is shifted if the labels that differ from their inputs have several
+    # values. The even and the odd rows are tested separately: if each half has several
+    # such values, replacing one row leaves the other half to prevent the shift.
     changed = (y[half::2][(counts & ~same)[half::2]] for half in (0, 1))
     return may_be_inputs and any(len(np.unique(values)) <= 1 for values in changed)

@@ -1,11 +1,12 @@
 """Makes sure that a number means the same class, token or column at all sites.
 
-Sites, the separate holders of data, exchange a *scan* of their files before training.
-This module handles the scans of images, text, chats and a plugin's data, and
-`tables/scans.py` those of tables. A scan here is `[digests, class names]`. The three
-digests cover the tokenizer, the token that separates documents in a text, and the names
-of the columns, and must be equal at all sites. The classes of all sites are united and
-numbered anew.
+Sites, the separate holders of data, exchange a *scan*, a short description of their
+files, before training. This module handles the scans of images, text, chats and a
+plugin's data, and `tables/scans.py` those of tables. A scan here is
+`[digests, class names]`. The three digests cover the tokenizer, the token that
+separates documents in a text, and the names of the columns, and must be equal at all
+sites. The class names may differ: every site sorts the names from all sites into one
+list, and numbers its classes by their positions in that list.
 """
 
 import hashlib
@@ -97,15 +98,15 @@ def agree(
 ) -> OpenSite:
     """Returns a function that opens a local site with the classes of all sites.
 
-    `sites` has the data of this process's sites, and `scans` has a scan or None for
-    every site. `is_whole` is unused here, and belongs to the signature of
-    `Source.agree`.
+    `sites` has the data of the sites that run in this process. `scans` has every site's
+    scan, or None for a site that has sent none. `is_whole` is unused here, and is taken
+    only to match the signature of `Source.agree`.
     """
 
     def open_site(site: int, log: LogFn) -> Dataset:
         rows = to_rows(sites[site])
-        # A plugin states the batch size of all sites together, so it is divided among
-        # them.
+        # The dataset of a plugin has the batch size of all sites together, so each site
+        # takes its share of that size.
         if isinstance(scheme.data, PluginData):
             rows = replace(rows, batch_size=split_batch(rows.batch_size, len(scans)))
         return _adopt_encoding(rows, site, scans, log) if has_scans(scheme) else rows
@@ -138,8 +139,9 @@ def _adopt_encoding(
         labels = np.take([numbers[x] for x in own[1]], np.asarray(data.arrays["y"]))
         arrays = {**data.arrays, "y": labels.astype(np.int32)}
         data = replace(data, arrays=arrays, num_classes=len(names))
-    # The site gets a single digest without file names, since a file may be named after
-    # a patient.
+    # The run recognizes this site's data by one digest of all its files and the class
+    # names. Other sites may see that digest, so its key has no file name, which could
+    # be that of a patient.
     key = f"{CONTENTS_KEY} of site {site}"
     digests = {key: _digest([old.digests, names])}
     files = {f"{name} of site {site}": file for name, file in old.files.items()}

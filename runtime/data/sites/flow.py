@@ -1,8 +1,9 @@
 """Counts the *flow* of a table's rows: how many each site read, left out and used.
 
-A clinical study reports these numbers in its flow diagram. A row that was read is
-either filtered out by the scheme's conditions, left out as incomplete, held out, or
-used for training. The counts leave the site, so its policy may withhold small ones.
+A medical paper reports these numbers in a flow diagram, which shows how many patients
+were excluded at each stage. A row that was read is either filtered out by the scheme's
+conditions, left out as incomplete, held out, or used for training. The counts leave the
+site, so its policy may withhold small ones.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -14,11 +15,13 @@ from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
-# The flow has this key in a run's `inputs.json`, and in a site's summary.
+# The flow is stored under this key in a run's `inputs.json`, and in the summary of its
+# data that a site sends to the others (`summaries.py`).
 FLOW = "flow"
 KEYS = "site", "read", "filtered_out", "incomplete", "held_out", "used", "events"
-# A count is None if it is withheld or has no meaning. The site is None for rows that
-# were left out before a table was dealt to the sites.
+# A count is None if the policy withholds it, and `events` is also None for a model that
+# counts no events. If one table is divided among the sites, some rows are left out
+# before that division. Their flow has None as its `site`.
 Flow = dict[str, int | None]
 
 

@@ -45,12 +45,16 @@ _NUMERIC_TYPES += [np.dtype(code).name for code in "?bhiqBHIQefdg"]
 
 
 class SiteSummary(TypedDict):
-    """A site's data as JSON. A coordinator stores it, so the keys cannot change."""
+    """The summary of one site's data, in the form of JSON.
 
-    # The list has this site's numbers of training examples, of held-out examples, and
-    # of examples by class. If all sites take their shares from one file, it has an
-    # entry for each site. The counts by class are pairs, since JSON keys must be
-    # strings.
+    A coordinator stores it on disk, and later releases must be able to read it, so the
+    keys must not be renamed.
+    """
+
+    # An entry of `counts` has a site's numbers of training examples, of held-out
+    # examples, and of examples by class. Normally the only entry is this site's. If all
+    # sites take their shares from one file, there is an entry for each site. The counts
+    # by class are pairs, since JSON keys must be strings.
     counts: list[Any]
     classes: int | None
     shapes: dict[str, Any]  # Each array of a batch has its type and shape here.
@@ -126,10 +130,10 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         if len(check_type(list, value["counts"])) not in (1, num_sites):
             raise ValueError("another number of sites")
         for num_train, num_held_out, by_class in value["counts"]:
-            # Sites are weighted by their examples, so a count of 0 is refused. The
-            # exception is data from a Python function, which has no count. It is
-            # recognized by its `template`, which describes the nested structure of its
-            # batches.
+            # A site's weight in an average depends on its number of training examples,
+            # so a site that has none is refused. The exception is data from a Python
+            # function, which has no count. It is recognized by its `template`, which
+            # describes the nested structure of its batches.
             if not check_count(num_train) and value.get("template") is None:
                 raise ValueError("no training examples")
             check_count(num_held_out)
@@ -146,8 +150,9 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         for key in _FILE_KEYS:
             for name, digest in check_type(dict, value.get(key, {})).items():
                 check_type(str, digest)
-                # The digests are stored among a run's settings, so a site must not be
-                # able to overwrite a setting with one.
+                # A run stores these digests under their names, in the same dict as its
+                # settings. The required prefix keeps a site from naming a digest like a
+                # setting, and so overwriting that setting.
                 if not name.startswith(CONTENTS_KEY):
                     raise ValueError("a digest is not that of a file")
     except TypeError as error:
@@ -165,7 +170,9 @@ def combine(summaries: Sequence[SiteSummary]) -> tuple[list[SiteCounts], int | N
     """Returns the counts in all summaries, and the largest number of classes."""
     rows = [row for summary in summaries for row in summary["counts"]]
     counts = [SiteCounts(a, b, dict(by_class)) for a, b, by_class in rows]
-    # A site that has no examples of the last class indices reports too few classes.
+    # A site infers its number of classes from the highest label that it has. If it
+    # lacks the last classes, its number is too low, so the largest number of any site
+    # is taken.
     classes: list[Any] = [summary["classes"] for summary in summaries]
     return counts, None if None in classes else max(classes)
 
@@ -192,8 +199,9 @@ def combine_local_sites(
         summary["digests"] = dict(data.fingerprint.digests)
         summary["checksums"] = dict(data.fingerprint.checksums)
     combined = _combine_sites(datasets, summaries)
-    # Only a table's digests are stored under the names of single files. Those of other
-    # data name no file that the scheme does not, so they have nothing to hide.
+    # The keys of a table's digests name each of its files, and are sent to the other
+    # sites, so the names are replaced here. For other kinds of data, the keys have only
+    # names that the scheme spells out, which every site knows already.
     for site, told in enumerate(summaries):
         if told and hides_file_names and isinstance(scheme.data, Table):
             told["digests"] = _number_files(told["digests"], scheme.data, site)
@@ -301,9 +309,9 @@ def _combine_sites(
     counts = [known.pop(0) if told else SiteCounts(0, 0, {}) for told in summaries]
     digests = merge_dicts(summary["digests"] for summary in available.values())
     checksums = merge_dicts(summary["checksums"] for summary in available.values())
-    # The checksums of a file's blocks are not sent, so only those of local files are
-    # known. All sites preprocess alike, so the first local site's settings serve for
-    # all.
+    # A large file is read in blocks, each with a checksum. Sites do not send those
+    # checksums, so `files` covers only the files of the local sites. All sites
+    # preprocess alike, so the first local site's settings serve for all.
     fingerprints = [data.fingerprint for data in datasets.values()]
     files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
     preprocessing = fingerprints[0].preprocessing

@@ -1,12 +1,13 @@
 """Opens `data chats`, which packs conversations into rows for a language model.
 
 A row has the input tokens `x` and the next tokens `y`. Outside the assistant's answers,
-`y` has a value that the loss ignores. Several short conversations may share one row.
+`y` is -100, which the loss ignores. Several short conversations may share one row.
 
 A conversation's last token has no next token to predict, so it is not needed as an
 input. In a row with several conversations, `SEPARATOR` takes its place in `x`, and the
-model lets no attention cross a separator. No real token could serve for this, since any
-may occur inside a conversation.
+model lets no attention cross a separator. The separator is -1 and not a token of the
+vocabulary, since any such token could also occur inside a conversation and would then
+cut it in two.
 """
 
 import bisect
@@ -47,8 +48,8 @@ class _Rows:
     Attributes:
         rows: For each row, a cache and the indices of the row's conversations in it.
         context: The number of tokens in a row.
-        padding: The value of unused positions, and in `y` of tokens that are not
-            learned.
+        padding: The value of unused positions, and in `y` also of the tokens outside
+            the answers, which the loss ignores.
         shift: 0 for the inputs `x`, and 1 for the targets `y`.
     """
 
@@ -89,8 +90,8 @@ class ChatDataset(ArrayDataset):
         """Returns up to `count` conversations of each split, each in a row of its own.
 
         The splits are the training and the held-out data. A site's policy demands a
-        minimum number of examples, which must be counted in conversations and not in
-        packed rows.
+        minimum number of distinct examples. Its check uses this method in order to
+        count conversations, of which one packed row may hold several.
         """
         rows: list[Any] = []
         for part in (self.train_rows, self.held_out_rows):
@@ -163,10 +164,11 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
         log(warning)
-    # Only the built-in transformer stops attention at a separator. It cannot pack with
-    # learned position embeddings, since those would not start anew with each
-    # conversation. Differential privacy (`privacy`) rules out packing too, since one
-    # conversation must not influence which rows the others are in.
+    # Several conversations share a row only with the built-in transformer, since no
+    # other model stops attention at a separator. Learned position embeddings rule it
+    # out, since they would not start anew with each conversation. So does differential
+    # privacy (`privacy`): it limits the influence of one conversation, but under
+    # packing one conversation's length decides which rows the others are in.
     packs = config.pack and not options.is_private
     packs = packs and isinstance(model, Transformer) and model.positions != "learned"
     rows = _pack(source, train, context * packs)
@@ -218,7 +220,7 @@ def _pack(source: ChatTokens, chats: Integers, size: int) -> list[Any]:
 
 
 def _show_example(tokens: Any, tokenizer: Any) -> str:
-    """Returns a conversation's text for the user, with the learned parts marked."""
+    """Returns a conversation's text for the user, with the answers marked."""
     text = "the first conversation, with the loss on what is between [[ and ]]\n"
     for is_learned, run in itertools.groupby(tokens.tolist(), lambda x: x < 0):
         part = tokenizer.decode([max(x, ~x) for x in run], skip_special_tokens=False)

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 from diamond.runtime.data.readers.corpus import DECOMPRESSORS, ENCODINGS, READ_ERRORS
 from diamond.runtime.failures import DataError, as_data_error
 
-# This limits one line, or a whole file if that is a single JSON array.
+# A line with this many characters is refused, and so is a file of that length if it is
+# a single JSON array, since either is read into memory whole.
 MAX_CHARACTERS = 2**26
 ONE_A_LINE = "write each conversation as JSON on one line"
 ROLES = {role: role for role in ("system", "developer", "user", "assistant", "tool")}
@@ -27,7 +28,8 @@ ROLES |= dict.fromkeys(("observation", "ipython", "function"), "tool")
 ROLES |= {"human": "user"}
 # The list of messages has one of these names.
 LISTS = "messages", "conversations", "conversation"
-# An answer is not learned if one of these fields of its message is 0 or false.
+# An answer stays in the conversation but is left out of the loss if one of these fields
+# of its message is 0 or false.
 SWITCHES = "weight", "train", "training", "loss"
 
 
@@ -39,8 +41,8 @@ class Chat(NamedTuple):
         turns: The messages, each with its `role` and `content`.
         tools: The descriptions of the functions that the assistant may call, if any.
         answers: The indices of the messages that the model should learn to write.
-        unread_fields: The names of the record's other fields. They are ignored, and a
-            note lists them for the user.
+        unread_fields: The names of any other fields that the file has for this
+            conversation. They are ignored, and a note lists them for the user.
     """
 
     place: str

@@ -24,7 +24,10 @@ from typing import Any, NoReturn
 
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-MAX_SECONDS = 10  # One conversation may take this much processor time.
+# These limit the processor time for one conversation, the memory of the process, and
+# the length of one conversation's text. A template that exceeds one fails with an
+# error.
+MAX_SECONDS = 10
 MAX_BYTES = 2**30
 MAX_CHARACTERS = 2**22
 # Some templates write today's date. The data would then be different tomorrow, and the
@@ -46,7 +49,11 @@ def _to_json(value: Any, ensure_ascii: bool = False, **options: Any) -> str:
 
 @functools.cache
 def _compile(source: str, mark: str) -> Any:
-    """Compiles a template as `transformers` does, with `mark` around marked answers."""
+    """Compiles a template as `transformers` does, with `mark` around marked answers.
+
+    The marked answers are the template's `{% generation %}` blocks. The text `mark` is
+    written before and after each, so that the caller can find them in the output.
+    """
     jinja = ImmutableSandboxedEnvironment(
         trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"]
     )
@@ -77,8 +84,9 @@ class Renderer:
         self.sources, self.variables = sources, variables | {"documents": None}
         self.has_marks = any(map(GENERATION_TAG.search, sources))
         tokens = "|".join(map(re.escape, end_tokens)) or "$"
-        # Cohere's templates write `eos_token` after the token that ends an answer, so
-        # the pattern allows both.
+        # `ending` matches the token that ends an answer, which counts as a part of the
+        # answer. Cohere's templates write `eos_token` after that token, so the pattern
+        # takes in an `eos_token` that follows.
         eos = re.escape(variables.get("eos_token", ""))
         self.ending = re.compile(rf"\s*({tokens})({eos})?|")
 
@@ -139,17 +147,20 @@ class Renderer:
         """
         prompt = self.render(turns[:index], tools, True) if index else MARK
         start = len(prompt) if text.startswith(prompt) else -1
-        # The code further below replaces the message with a mark. That would remove its
-        # tool calls, which a template may need in order to write the tool's result. So
-        # for such a message, the conversation is first rendered up to and including the
-        # message, to see where that text ends.
+        # The usual method, further below, replaces the message with `MARK`. That would
+        # remove its tool calls, which a template may need in order to write the tool's
+        # result. So a message with tool calls is first tried another way: the
+        # conversation is rendered up to and including it. If the whole text begins with
+        # that rendering, the message stops where the rendering does.
         if start >= 0 and "tool_calls" in turns[index]:
             head = self.render(turns[: index + 1], tools).rstrip()
             if text.startswith(head):
                 return start, len(head)
-        # The templates of Qwen 3 and Mistral write a message differently once others
-        # follow it. So the whole conversation is rendered, with a mark in place of this
-        # answer. The text before and after the mark shows where the answer lies.
+        # A rendering that ends with this message does not always match the whole text,
+        # since the templates of Qwen 3 and Mistral write a message differently once
+        # others follow it. So the whole conversation is rendered, with `MARK` in place
+        # of this answer. The text before and after the mark shows where the answer
+        # lies.
         probe = [*turns]
         probe[index] = {"role": "assistant", "content": MARK}
         before, mark, after = self.render(probe, tools).partition(MARK)

@@ -33,7 +33,8 @@ class ChatTemplate:
 
     Args:
         files: The contents of a model's files, by name.
-        end_tokens: The tokens that could end an answer, if answers are to be located.
+        end_tokens: The tokens that could end an answer. They are needed only to find
+            the answers in the text for training, and not for `render`.
 
     Raises:
         DataError: If the files are corrupt, or have no template.
@@ -88,7 +89,9 @@ class ChatTemplate:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
-                start_new_session=True,  # Ctrl-C must not reach the child.
+                # Ctrl-C goes to all processes of the terminal's session, and must not
+                # kill this one in the middle of a call.
+                start_new_session=True,
             )
             weakref.finalize(self, _stop, process)
             request = f"{self.definition}\n{request}"

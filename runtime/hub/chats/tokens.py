@@ -3,8 +3,8 @@
 The cache has two files, whose name `<key>` is a digest of the data, the template, the
 tokenizer and the length of a row. `<key>.chats` has all tokens as int32. A token of an
 answer, which the model should learn to predict, is stored as `~token`, and so is
-negative. `<key>.json` has the first file's digest, each conversation's length, and the
-warnings for the user, which a later run repeats.
+negative. `<key>.json` has a digest of `<key>.chats` by which damage is detected, each
+conversation's length, and the warnings for the user, which a later run repeats.
 """
 
 import bisect
@@ -79,8 +79,9 @@ class ChatEncoder:
             ids, offsets = np.array(encoding.ids, np.int32), encoding.offsets
             tokens = ids.copy()
             for start, stop in spans:
-                # The conversation's first token can never be a target, so the search
-                # for the answer's tokens begins at index 1.
+                # The answer's range of characters is converted to a range of tokens.
+                # Nothing precedes the conversation's first token, so the model cannot
+                # predict it, and the search begins at index 1.
                 first = bisect.bisect_right(offsets, start, 1, key=lambda x: x[1])
                 last = bisect.bisect_left(offsets, stop, key=lambda x: x[0])
                 tokens[first:last] = ~ids[first:last]

@@ -18,9 +18,10 @@ from numpy.typing import NDArray
 # run. Likewise, `int` stands for PyTorch's int64 and becomes JAX's default integer.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
 KINDS = ("parameter", "frozen", "buffer", "constant")
-# A weight's *role* is its layout in its layer. The role gives names to the weight's
-# dims, by which Diamond decides how to shard it and how to attach a LoRA adapter.
-# Further dims, such as those of a convolution's kernel, repeat the second name.
+# A weight's *role* says which of its dims counts the layer's outputs and which its
+# inputs. The role gives names to the weight's first two dims, by which Diamond decides
+# how to shard it and how to attach a LoRA adapter. Further dims, such as those of a
+# convolution's kernel, repeat the second name.
 ROLES = {
     # A weight without a role gets these names only if it is a matrix, as in an LSTM.
     "": ("outputs", "inputs"),
@@ -51,7 +52,8 @@ class Node(NamedTuple):
         op: The operator's name and overload in PyTorch, such as `add.Tensor`.
         args: The arguments by name: numbers, strings, `Ref`s and lists of these. A
             `dtype` is one of `DTYPES`.
-        batch_dim: The dim of the first result that grows with the batch, if any.
+        batch_dim: The dim of the result whose size grows with the batch, if any. For an
+            operator with several results, this describes the first.
         place: The line of the user's code that made the call, for error messages. It is
             not stored in files.
     """

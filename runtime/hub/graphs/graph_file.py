@@ -80,7 +80,8 @@ def parse_model(data: bytes) -> GraphModel:
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
         # An alias is a further name of a shared tensor. An export writes the tensor
-        # under each alias, which would overwrite any other tensor of that name.
+        # under each alias, which would overwrite any other tensor of that name. So all
+        # names and aliases must be distinct.
         names = [*tensors, *(name for x in tensors.values() for name in x.aliases)]
         _limit(names, MAX_TENSORS, "tensors")
         _require(len(set(names)) == len(names), "two tensors have the same name")

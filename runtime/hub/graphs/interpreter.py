@@ -89,9 +89,11 @@ class _Frame:
         self._key, self._axes = key, axes
         self._values = {"input": inputs, "tensor": tensors, "node": []}
         self._values["constant"] = [jnp.asarray(x) for x in graph.constants]
-        # This set holds the values that depend on a bf16 weight. Only matrix products
-        # of such values run in bf16. Other products, such as those that compute the
-        # angles of rotary position embeddings, keep their full precision.
+        # In a run with bf16 precision, the weights arrive as bf16. This set holds those
+        # weights and every value that is computed from them. A matrix product runs in
+        # bf16 only if it has such an operand. A product that involves no weight, such
+        # as the one that computes the angles of rotary position embeddings, keeps its
+        # full precision.
         self._learned = {
             Ref("tensor", name)
             for name, x in tensors.items()
@@ -130,7 +132,9 @@ class _Frame:
         if name == "getitem":
             self.pooled |= {ref} if node.args["x"] in self.pooled else set()
         elif any(isinstance(args.get(key), list | str) for key in ("x", "other")):
-            # Multiplying a list or a string would repeat it, and could exhaust memory.
+            # A graph file is not trusted, and could pass a list or a string as an
+            # operand. Python would multiply that by repeating it, which could exhaust
+            # memory.
             raise ValueError("it takes a tensor or a number")
         if (word := args.get("dtype")) is not None:
             wide = {"float": self._float, "int": int, "complex": complex}
@@ -139,9 +143,9 @@ class _Frame:
         if "draw" in wanted:
             args["draw"] = self._make_draw(index, node.batch_dim)
         if "axes" in wanted:
-            # PyTorch writes instance norm as a batch norm whose channels, in dim 1, are
-            # all channels of all examples. Those statistics belong to single examples,
-            # so they are not pooled.
+            # PyTorch computes instance norm by reshaping `[N, C, ...]` to
+            # `[1, N * C, ...]` and applying batch norm, so a `batch_dim` of 1 reveals
+            # it. Its statistics belong to single examples, and are not pooled.
             is_pooled = node.batch_dim not in (None, 1)
             args["axes"] = self._axes if is_pooled else ()
             self.pooled |= {ref} if is_pooled else set()
@@ -162,9 +166,10 @@ class _Frame:
     def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:
         """Returns the function by which the node at `index` draws random numbers.
 
-        With Diamond's random keys, the first dim of a draw counts examples, and each
-        example gets the same numbers however the batch is split over devices. So the
-        numbers are drawn with the batch dim first, and that dim is then moved to
+        Diamond's random keys (`models/example_keys.py`) take the first dim of a random
+        array for the examples, and seed each example by its index in the whole batch.
+        An example thus gets the same numbers however the batch is split over devices.
+        So the numbers are drawn with the batch dim first, and that dim is then moved to
         `batch_dim`. A draw without a batch dim is the same for all examples.
         """
         key = None

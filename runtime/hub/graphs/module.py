@@ -74,8 +74,8 @@ class GraphModule(PoolsVariables):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
             tensors[name] = value
         # An evaluation neither advances the random key nor updates buffers. It may run
-        # inside a JAX transformation, such as `jit`, that the module was created
-        # outside of, and NNX refuses to change a module there.
+        # under a JAX transformation such as `jit`, while the module was created outside
+        # that transformation, and NNX raises an error if such a module is changed.
         key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
         outputs, updates = run_graph(graph, inputs, tensors, key, self.pooled_axes)
         for name, value in () if self.deterministic else updates.items():

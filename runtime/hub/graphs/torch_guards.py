@@ -38,7 +38,8 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     """Applies the guards while the body traces a call of `module`.
 
     `originals` is the result of `list_tensors` from before the trace, during which
-    `torch.export` replaces the module's tensors with stand-ins.
+    `torch.export` replaces the module's tensors with stand-ins, which have their shapes
+    and types but no values.
     """
     for name, part in (*module.named_modules(), *module.named_parameters()):
         if part._backward_hooks or getattr(part, "_backward_pre_hooks", None):
@@ -49,8 +50,9 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     with (
         _Gradients({id(x): traced[name] for name, x in originals.items()}),
         mock.patch.object(torch.autograd.Function, "apply", refuse),
-        # `nn.Transformer` reads the values of a mask, which tracing cannot do. It reads
-        # them only to choose a kernel, so that test is replaced.
+        # `nn.Transformer` tests whether a mask is causal by reading its values, which
+        # tracing cannot do. The answer only selects a faster kernel, so the test is
+        # replaced by the caller's own flag `is_causal`.
         mock.patch(_DETECT_CAUSAL, lambda mask, is_causal, size: bool(is_causal)),
     ):
         yield
@@ -97,9 +99,9 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, traced: dict[int, Any]) -> None:
         self._traced = traced
         self._last_draw: Any = None
-        # These are the storages, or blocks of memory, of the tensors that have
-        # gradients. A view or a detached copy shares its storage, so writes through it
-        # are found too.
+        # This set holds the storages, or blocks of memory, of the tensors that have
+        # gradients. A view or a detached copy shares its tensor's storage, so
+        # `_check_write` also notices a write through one of those.
         self._learned: set[Any] = set()
 
     def __torch_function__(
@@ -131,8 +133,9 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             return False
         if torch.is_grad_enabled():
             result = function(*args, **kwargs)
-        # Under `no_grad`, the arguments and the result are detached. The first argument
-        # is passed as it is, since the call may write to it in place.
+        # Under `no_grad`, the arguments and the result are detached. The exception is
+        # the first argument, which the call may change in place, and which is passed as
+        # it is.
         else:
             result = function(*args[:1], *_detach(args[1:]), **_detach(kwargs))
             result = result if args and result is args[0] else _detach(result)

@@ -40,7 +40,8 @@ _DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
 _LIBRARIES = tuple(
     f"{path}/" for path in (Path(torch.__file__).parent, Path(__file__).parents[2])
 )
-# A batch size counts as free if the code takes the same branches for all of these.
+# The batch size counts as free if the code takes the same branches for all of these
+# sizes. Other sizes are not tested, and are assumed to take those branches too.
 _BATCH_SIZES = (*range(2, 20), 32, 64, 100, 128, 256, 512, 1024)
 
 
@@ -244,7 +245,8 @@ def _convert(
     targets = {spec.arg.name: spec.target for spec in signature.input_specs}
     constants: list[NDArray[Any]] = []
     nodes: list[Node] = []
-    # This also removes assertions, which no output depends on.
+    # Nodes that no output depends on are removed. These include the assertions that
+    # `torch.export` has recorded, so the graph does not check them.
     program.graph.eliminate_dead_code(lambda x: x.op == "output")
     for node in program.graph.nodes:
         if node.op == "call_function":
@@ -312,8 +314,9 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             x = node.args[i] if i < len(node.args) else node.kwargs.get(name, default)
             if name not in _DROPPED and (name != "generator" or x is not None):
                 args[name + "_" * keyword.iskeyword(name)] = x
-    # A device's part of the batch may have size 1. The batch dim must survive even
-    # then, so it is removed from the dims to squeeze.
+    # `squeeze` removes dims of size 1. When the graph runs, a device's part of the
+    # batch may be a single example, and its batch dim must not vanish then. So the
+    # batch dim is taken off the list of dims to squeeze.
     if op == "squeeze.dims":
         sizes = args["x"].meta["val"].shape
         args["dim"] = [

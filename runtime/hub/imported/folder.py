@@ -38,7 +38,8 @@ class ModelFolder(NamedTuple):
         library: The model's origin, which is "transformers" or "timm".
         task: Either "classification", or "language" for predicting the next token.
         classes: The number of outputs, or the size of the vocabulary.
-        new: The names of the tensors that the import has initialized at random.
+        new: The names of the tensors that had no pretrained values, such as a new
+            output layer, and that the import has therefore initialized at random.
         length: The number of tokens in an example, if the model takes text.
         framing: The resizing and cropping of images, if the model takes those. The
             graph normalizes their values itself.
@@ -166,7 +167,8 @@ def list_model_files(root: Path, folder: str = ".") -> Listing:
     """Returns the size and digest of each file that Diamond uses of a model's folder.
 
     Raises:
-        DataError: If a file is too large, or is a link that leads outside `root`.
+        DataError: If a file is too large, or is a symbolic link that leads outside
+            `root`.
     """
     if problem := find_import_problem(root, folder):
         raise DataError(": ".join(problem))
@@ -174,7 +176,9 @@ def list_model_files(root: Path, folder: str = ".") -> Listing:
     for name, most in imported.MAX_FILE_BYTES.items():
         if not os.path.lexists(root / folder / name):
             continue
-        # No link may lead outside, since a coordinator sends these files to its sites.
+        # A coordinator sends these files to its sites. A symbolic link that leads
+        # outside `root` could make it send any file of its machine, so `find_file`
+        # refuses one.
         path = find_file(root, str(Path(folder, name)))
         if (status := path.stat()).st_size > most:
             raise DataError(f"{path} exceeds the limit of {most:,} bytes")

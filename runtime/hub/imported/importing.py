@@ -3,8 +3,9 @@
 The source is a folder that `transformers` or timm has saved. The import takes these
 steps:
 
-1. It links the source's data files into a scratch directory, so that the library sees
-   no pickles and no code.
+1. It makes a scratch directory with symbolic links to the source's weights, configs and
+   tokenizer. The library loads from there, and so sees no pickles and no code, which
+   could run when they are loaded.
 2. It loads the model, and traces it into graphs of operators.
 3. It writes the graphs, the weights and the preprocessing to a new folder.
 4. It reads that folder back, and compares the graph's logits with PyTorch's.
@@ -99,8 +100,9 @@ def _check_folders(folder: Path, target: Path) -> None:
         raise ValueError(f"it {problem}")
     if not (folder / CONFIG).is_file():
         raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
-    # A large model has an index file, which lists its files of weights. Reading the
-    # tensors refuses an index that lists anything but safetensors files in the folder.
+    # A large model has an index file, which lists its files of weights. `read_tensors`
+    # is called only as a check: it raises an error if the index lists anything but
+    # safetensors files in the folder.
     safetensors.read_tensors(folder)
     old = target / SINGLE_FILE
     metadata = old.is_file() and safetensors.read_metadata(old)
@@ -134,7 +136,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     from diamond.runtime.hub.imported.library_models import load_model
 
     # A fixed seed gives everyone who imports this model the same random weights in a
-    # new output layer, and so the same digest.
+    # new output layer, and so the same digest of the folder, by which a site's policy
+    # can allow the model.
     torch.manual_seed(0)
     model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():

@@ -26,9 +26,10 @@ from diamond.runtime.system.notes import as_warning
 NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
-# A feed says how to give a model its input. It holds the model's entry in
-# `preprocessing.json`, the function from `x` to logits, an `x` of three random
-# examples, and an example of a scheme's `data` block.
+# A *feed* says how to give a model its input. Its four items are the description of the
+# input for `preprocessing.json`, the function from `x` to logits, an `x` of three
+# random examples on which the converted model is compared with PyTorch, and an example
+# of a scheme's `data` block to show to the user.
 Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
 
 
@@ -55,8 +56,9 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     name, size = f"local-dir:{folder}", sizes.get("size")
     model = timm.create_model(name, pretrained=True)
-    # A model for any image size resamples its position embeddings in every call. It is
-    # created again for one fixed size, so that they are resampled only once.
+    # A timm model with `dynamic_img_size` takes images of any size, and interpolates
+    # its position embeddings to that size in every call. Such a model is created again
+    # for one fixed size, so that they are interpolated only once, at loading.
     if getattr(model, "dynamic_img_size", False):
         sides = size or tuple(model.pretrained_cfg["input_size"][1:])
         model = timm.create_model(name, True, img_size=sides, dynamic_img_size=False)
@@ -148,8 +150,8 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     # to know which token pads.
     if task != "language":
         tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-        # The tokenizer is saved for exports, which must pad on the same side as
-        # training.
+        # Diamond pads on the right in training. An exported model comes with this
+        # tokenizer, which must therefore pad on the right too.
         tokenizer.padding_side = "right"
         config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
         data = 'data table { files = "a.csv"; text = text; target = label; batch = 8 }'
@@ -178,8 +180,9 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     for key in ("size", "crop_size"):
         if size and (sides := dict(getattr(processor, key, None) or {})):
             setattr(processor, key, {k: n * size // old for k, n in sides.items()})
-    # Processors describe their normalization in many ways. Processing a black and a
-    # white image reveals the mean and the standard deviation in all cases.
+    # Image processors store their normalization under many different settings. So the
+    # mean and the standard deviation are not read from those, but worked out from what
+    # the processor makes of a black and of a white image.
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
     resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]

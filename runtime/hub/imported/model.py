@@ -20,7 +20,9 @@ from diamond.runtime.tasks.user_code.user_parts import StoredModel
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ImportedModel(StoredModel):
-    """Builds modules with all weights zero. `start_model` loads the real values.
+    """A converted model, which builds its NNX module when it is called.
+
+    All weights of that module are zero, until `start_model` in `open.py` loads them.
 
     Attributes:
         folder: The converted model's folder, as the user named it.

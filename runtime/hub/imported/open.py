@@ -43,15 +43,17 @@ def start_model(
     """Returns a task that starts from pretrained weights, for any kind of model.
 
     An imported model starts from its folder's weights, unless the scheme's setting
-    `train.pretrained` names another file of weights. Parameters that are not to be
-    loaded from that file, such as a new output layer, would normally be initialized at
-    random. A graph has no initializers, so they take their values from the folder.
+    `train.pretrained` names another file of weights. The scheme may exclude some
+    parameters from loading, such as a new output layer. In a Flax model, those start at
+    random. A graph has no code to initialize them, so they start from their values in
+    the imported folder.
     """
     if not isinstance(model, ImportedModel | GraphModule):
         return start_from_weights(task, scheme, options)
     specs, initial = model.graph_model.tensors, None
     # A PyTorch `state_dict` also holds integer tensors, and repeats shared tensors
-    # under each name. Neither kind is a parameter to load.
+    # under each name. Neither kind is a parameter, so their names are collected in
+    # `spare`, which the loader ignores.
     spare = {name for name, spec in specs.items() if spec.value is not None}
     spare.update(*(spec.aliases for spec in specs.values()))
     if isinstance(model, ImportedModel):

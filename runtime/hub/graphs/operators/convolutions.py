@@ -57,8 +57,10 @@ def _convolution(
         pads = [(d * (k - 1) - p, d * (k - 1) - p + e) for k, d, p, e in dims]
         stride, spread = spread, stride
     window = _Window(stride, pads, spread, dilation, groups)
-    # XLA's convolution has to rearrange the weight. If there are few pixels for the
-    # number of output channels, it is cheaper to rearrange the input into patches.
+    # XLA's convolution first copies the weight into another layout. If the input has
+    # few pixels compared with the number of output channels, the weight is large beside
+    # the input. It is then cheaper to copy the input into patches, and to leave the
+    # weight as it is.
     is_small = x[:, 0].size <= 2 * len(weight) * np.prod(stride) and not transposed
     shifts = is_small if groups == 1 else weight.shape[:2] == (groups, 1)
     on_cpu: Any = partial(_convolve_on_cpu, window)
@@ -107,8 +109,9 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
     is a sum of matrix products, each over at most `_MAX_PATCHES` patches.
     """
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
-    # The barriers make XLA finish each copy as an array of its own. It would otherwise
-    # fuse the copy into the next loop, which it then could not vectorize.
+    # The optimization barriers in this function make XLA store their arguments, such as
+    # the padded input, as arrays of their own. XLA would otherwise fuse their
+    # computation into the loop that reads them, and could not vectorize that loop.
     x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))
     (outputs, inputs, *kernel), (stride, *_, dilation, groups) = saved[1].shape, window
     offsets = lax.iota(int, x.size).reshape(x.shape)[..., 0]

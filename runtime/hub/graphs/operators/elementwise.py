@@ -33,8 +33,10 @@ def cast(x: Any, dtype: Any = None) -> Array:
 def promote(*operands: Any) -> list[Array]:
     """Casts operands to one type, by PyTorch's rules of type promotion.
 
-    The highest kind decides, in the order bool, integer, float, complex. Within that
-    kind, tensors with dims outrank 0-dim tensors, which outrank Python's numbers.
+    The result is of the highest kind among the operands, in the order bool, integer,
+    float, complex. Its width comes from the operands of that kind: from the tensors
+    with dims if there are any, or else from the 0-dim tensors, or else from Python's
+    numbers.
     """
 
     def rank(x: Any) -> tuple[int, int]:
@@ -148,9 +150,9 @@ OPERATORS |= {
     "hardtanh": lambda x, min_val, max_val: _clamp(x, min_val, max_val).astype(x.dtype),
     "complex": lambda real, imag: real + 1j * imag,
     "polar": lambda abs, angle: abs * jnp.exp(1j * angle),
-    # The next four operators are implemented directly. PyTorch could decompose them
-    # into other operators, but they would then have other gradients at their kinks, or
-    # give NaN for a large `x`.
+    # The next four operators are implemented directly. If they were left out, PyTorch
+    # would decompose them into simpler operators during tracing. The decomposed forms
+    # have other gradients at their kinks, or give NaN for a large `x`.
     "hardsigmoid": lambda x: _clamp(x + 3, 0, 6) / 6,
     "hardswish": lambda x: x * _clamp(x + 3, 0, 6) / 6,
     "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),

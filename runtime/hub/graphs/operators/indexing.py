@@ -116,8 +116,9 @@ def _scatter(
         neutral = {"add": 0, "mul": 1, "max": ends[0], "min": ends[1]}[method]
         x = x.at[at].set(cast(neutral, x.dtype))
     if reduce == "prod":
-        # JAX cannot differentiate a product at repeated indices. So each factor is
-        # written to its own copy of an array of ones, and the copies are multiplied.
+        # JAX cannot differentiate a product at repeated indices. So each slice of `src`
+        # along `dim` is written into an array of ones of its own, where no index
+        # repeats, and these arrays are then multiplied.
         layer = jnp.indices(index.shape, sparse=True)[dim]
         factors = jnp.ones((index.shape[dim], *x.shape), x.dtype)
         x = x * factors.at[layer, *at].set(src).prod(0, x.dtype)

@@ -87,8 +87,8 @@ def _max_pool(
     find, own = partial(_find_maxima, x, windows), partial(reduce, -math.inf, lax.max)
     if max(dilation) > 1 or x.dtype.kind != "f":
         return find()
-    # Accelerators use XLA's own pooling. On a CPU, that takes four times as long as
-    # `_find_maxima`, which is used there instead.
+    # Accelerators use XLA's own pooling. On a CPU, XLA's pooling takes four times as
+    # long as `_find_maxima`, so a CPU uses `_find_maxima`.
     return lax.platform_dependent(cpu=lambda: find()[0], default=own), find()[1]
 
 

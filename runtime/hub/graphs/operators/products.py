@@ -77,9 +77,9 @@ def _attend(
 def _embed(
     weight: Any, indices: Any, padding_idx: int, scale_grad_by_freq: bool, sparse: bool
 ) -> Array:
-    # This option divides gradients by how often each index occurs in the batch. A
-    # device sees only its own part of the batch, so the result would depend on the
-    # split.
+    # `scale_grad_by_freq` divides an embedding's gradient by how often its index occurs
+    # in the batch. A device sees only its own part of the batch, so the result would
+    # depend on the number of devices. The option is therefore refused.
     if scale_grad_by_freq:
         raise ValueError("`scale_grad_by_freq` is not built yet")
     rows = weight.at[indices].get(mode="fill", wrap_negative_indices=False)

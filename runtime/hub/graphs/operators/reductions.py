@@ -1,4 +1,4 @@
-"""Implements PyTorch's reductions, scans, sorting, distances and Fourier transforms.
+"""Implements PyTorch's reductions, cumulative sums, sorting, distances and FFTs.
 
 Each function is one operator in JAX, under the conventions of `table.py`. An argument
 `dim` names the dims to work along, and `keepdim` keeps reduced dims with the size 1.
