@@ -5,13 +5,15 @@
 
 A run's *promise* is the privacy guarantee that the user is shown. Its *booking* is the
 epsilon and delta that it may spend, with a count of the steps that it has used. A run
-books its whole epsilon and delta at its start. The bookings of several runs add up, and
-a site's policy may limit their total.
+books its whole epsilon and delta at its start. The epsilons and deltas of several runs
+on the same rows add up. A site's policy may limit those totals, and a run whose booking
+would exceed a limit is refused.
 
-A step is counted before its sample is drawn, so a killed process can count too many
-steps but never too few. The counts are kept apart from the checkpoints, so going back
-to an earlier checkpoint does not undo them. The module does not import JAX, so reading
-these files needs no slow import.
+Each step of a private run trains on a secret random sample of the rows. The step is
+counted on disk before its sample is drawn, so a killed process can leave a count that
+is too high, but never one that is too low. The counts are kept apart from the
+checkpoints, so going back to an earlier checkpoint does not undo them. The module does
+not import JAX, so reading these files needs no slow import.
 """
 
 import contextlib
@@ -41,8 +43,9 @@ class Booking:
         steps: The number of steps that the run's noise is calibrated for.
         sampling: The other numbers that determine how much noise is needed, such as the
             size of a sample, by name.
-        drawn: The number of steps that are used up, for each part of the batch that is
-            sampled separately.
+        drawn: The number of steps that are used up, by the index of a *part*. A part is
+            the share of each batch that some devices sample from their own slice of the
+            rows (`sampling.py`).
     """
 
     epsilon: float

@@ -1,9 +1,11 @@
 """Adapts the training loop to differentially private gradients (DP-SGD).
 
 A `Method` tells the loop how a step learns from its examples. A private step differs
-from a plain one in two ways. Its batch is a sample of secret size, padded to a fixed
-shape. Its loss is computed from the examples without noise, so it could reveal them and
-must not be shown or logged.
+from a plain one in two ways. Its batch is a *Poisson sample*, which takes each row
+independently with the same probability. The size of the sample therefore varies. That
+size must stay secret, so the batch is padded to a fixed shape. The step's loss is
+computed from the examples without noise, so it could reveal them and must not be shown
+or logged.
 """
 
 from collections.abc import Mapping

@@ -26,9 +26,10 @@ _UNITS: dict[type, str] = {
     Text: "one window of training text; a document with several is not covered",
 }
 _ANY_UNIT = "one training example; a person with several examples is not covered"
-# Once a run has trained under one of these exceptions, it stays in the promise even if
-# the run is resumed with a scheme that no longer causes it. A resumed run recognizes
-# them by their stored text, which therefore must not change.
+# The exceptions below describe something that stays in a run's model or files, such as
+# the pretrained weights that it started from. So once one of them has applied, it stays
+# in the promise even if the run is resumed with a scheme that no longer causes it. A
+# resumed run recognizes them by their stored text, which therefore must not change.
 _PRETRAINED = "whatever the pretrained weights have learned of the same rows"
 _CHOSEN = "which checkpoint `keep` or `stop` chooses, by held-out metrics without noise"
 _OLD_FILES = (
@@ -36,15 +37,17 @@ _OLD_FILES = (
     "checkpoints, and the sampled rows of large files in `blocks/`; also any "
     "pretrained weights, and any choice by `keep` or `stop`"
 )
-# Only release 0.3.0 stored an exception that begins with these words, so they identify
-# its runs.
+# Only release 0.3.0 stored an exception that begins with these words. A stored promise
+# that has one is therefore from that release, and gets `_OLD_FILES` added to its
+# exceptions.
 _OLD_MARK = "digests in the run directory"
 
 
 def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
     """Returns whether held-out metrics must stay at the site.
 
-    They have no noise, so a policy that limits `epsilon` does not let them be sent.
+    The metrics are computed without noise, so epsilon does not bound what they reveal.
+    They therefore stay at the site if any of the policies limits `epsilon`.
     """
     return any(policy and policy.epsilon is not None for policy in policies)
 
@@ -141,7 +144,8 @@ def format_promise(promise: Mapping[str, Any]) -> list[str]:
 def write_promise(run_dir: Path, scheme: Scheme) -> None:
     """Records the promise in the directory of a run that draws no samples itself.
 
-    A coordinator is such a run, since its sites draw the samples.
+    A coordinator draws none, since only the sites have rows to sample. A run without
+    `privacy` draws none either, and for it any stored promise is cleared.
 
     Raises:
         SetupError: If the directory belongs to a run that has taken private steps.

@@ -1,16 +1,18 @@
 """Draws the secret batches of a differentially private run, with the system's entropy.
 
-A gradient must have all of its noise before it is compressed lossily, is applied to a
+Whatever is computed from a gradient that has all of its noise costs no further privacy.
+So the noise must be complete before the gradient is compressed lossily, is applied to a
 replica that may drift from the others, or leaves its *site*, the holder of the data.
-Whatever is computed from a noisy gradient then costs no further privacy. The devices
-that add up their gradients before that point are a *group*. If their sum needs noise of
-standard deviation sigma, each of the group's K devices adds noise of sigma / sqrt(K),
-since the variances add up.
+Until one of these happens, devices may add up their gradients exactly, and the devices
+that do so are a *group*. Only the group's sum is ever used, so its K devices can share
+the noise. If the sum needs noise of standard deviation sigma, each adds noise of
+`sigma / sqrt(K)`, since the variances add up.
 
-The batch is cut into *parts*. A part goes to devices that share both a group and a
-process. Each part is sampled from its own fixed slice of its site's rows: every row is
-taken with the same probability, and the sample is padded to a fixed size. So no row
-reaches two groups, and no process has to tell another which rows it drew.
+The batch is cut into *parts*. A part goes to devices that are all in the same group and
+in the same process. Each part is sampled from its own fixed slice of its site's rows:
+every row is taken with the same probability, and the sample is padded to a fixed size.
+The slices do not overlap, so no row reaches two groups, and no process has to tell
+another which rows it drew.
 """
 
 import math
@@ -42,9 +44,10 @@ from diamond.runtime.data.sites.partition import to_rows
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.accounting import Mechanism, calibrate_sigma
 
-# A batch has room for a sample that is this many standard deviations above its mean
-# size. A larger sample loses rows at random until it fits. `accounting.py` allows for
-# that, which adds less than 0.1 % to epsilon.
+# A part of a batch has room for a sample whose size is this many standard deviations
+# above the mean size. A larger sample loses rows at random until it fits.
+# `accounting.py` includes that loss of rows when it computes the guarantee, where it
+# adds less than 0.1 % to epsilon.
 HEADROOM = 4.5
 
 
@@ -98,8 +101,9 @@ class Sampling:
         num_parts: The number of equal parts into which a batch is cut.
         max_sample: The most examples in a part. A larger sample loses rows at random.
         room: The size of a part with its padding, which is `max_sample` or more.
-            Padding has the weight 0, so the noise that is needed does not depend on
-            `room`.
+            It is rounded up so that the part divides evenly among its devices and
+            microbatches. A padding row has the weight 0 in the gradient, so the noise
+            that is needed does not depend on `room`.
         num_devices: The number of devices in the mesh, which share a batch equally.
         group_size: The number of devices in a group, each of which adds a share of the
             noise.
@@ -149,9 +153,10 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     site_rows = [data.num_examples or 0]
     if isinstance(data, SiteDataset):
         site_rows = [counts.num_train for counts in data.counts]
-        # The sites exchanged their counts of rows earlier, and the data may have
-        # changed since. So the current count is used for each site whose data this
-        # process holds.
+        # `data.counts` has the numbers of rows that the sites reported to each other,
+        # and a site's data may have changed since then. The noise must suit the rows
+        # that are really sampled, so the current number is used for each site whose
+        # data this process holds.
         for site, own in data.datasets.items():
             site_rows[site] = own.num_examples or site_rows[site]
     num_devices = math.prod(axis.size for axis in scheme.mesh)
@@ -228,9 +233,9 @@ class PrivateBatches(RationedBatches):
     def put_back(self, count: int) -> None:
         """Gives `count` drawn batches back to the budget. They must never be used.
 
-        The budget counts draws in advance, to save writes to its files. This method
-        gives those back too, so call it whenever training stops, even with a count of
-        0.
+        To avoid a write to disk at every step, the budget counts several draws before
+        they are made. This method also gives back those that were counted but never
+        made. So call it whenever training stops, even with a `count` of 0.
         """
         self._refund(self._parts, count)
 
@@ -245,8 +250,10 @@ class PrivateBatches(RationedBatches):
         # Padding is computed like any example, so the duration of a step does not
         # reveal the size of the sample.
         rows = own[np.pad(chosen, (0, room - len(chosen)))]
-        # With this weight, the mean over devices divides the sum of the gradients by
-        # the expected size of the batch, and never by its actual size, which is secret.
+        # Each device adds up its examples' gradients times this weight, and the devices
+        # then take their mean. The result is the sum of all gradients divided by the
+        # expected size of the batch. Dividing by the actual size would reveal that
+        # size, which is secret.
         weight = sampling.num_devices / sampling.batch
         sigma = sampling.find_sigma(site, self._steps) / math.sqrt(sampling.group_size)
         return data.read_to_train(rows, draw_secret_bits) | {

@@ -10,10 +10,10 @@ and the secret key k:
 An example whose gradient is not finite counts as zero. The standard normal noise z(k)
 comes from the stream of the cipher ChaCha20 under the key k, which is cut into blocks
 of 16 words of 32 bits. Each block gives eight samples, of which sample j is made from
-words j and j + 8. The lowest bit of word j is the sample's sign. The other 63 bits form
-a probability below 1/2, which the inverse of the normal distribution function turns
-into the sample's magnitude. The samples are ordered by j first: sample 0 of all blocks,
-then sample 1 of all blocks, and so on.
+words j and j + 8. The lowest bit of word j is the sample's sign. The other 63 bits of
+the two words form a probability below 1/2, which the inverse of the normal distribution
+function turns into the sample's magnitude. The samples are ordered by j first: sample 0
+of all blocks, then sample 1 of all blocks, and so on.
 """
 
 import functools
@@ -70,10 +70,11 @@ def differentiate_members(
     train, paths = scheme.train, [path for path, _ in walk_leaves(params[0])]
     assert train.privacy is not None
     if task.optimizer_traits.opaque and (train.clip is None or train.adapt):
-        # The user's own optimizer may ignore some gradients. Their parameters count as
-        # frozen, so they add nothing to an example's norm and get no noise. The case
-        # does not arise if the compiled optimizer begins with the clipping of
-        # `train.clip`, whose global norm reads every gradient.
+        # An optimizer that the user has supplied may never read the gradients of some
+        # parameters, which tracing it reveals. Those parameters count as frozen, so
+        # they add nothing to an example's norm and get no noise. That tracing is
+        # skipped if the compiled optimizer first clips the whole gradient to the norm
+        # `train.clip`, because computing that norm reads every gradient.
         inputs = params[0], state.optimizer[0], params[0]
         update = jax.make_jaxpr(task.optimizer.update)(*inputs).jaxpr
         _, is_read = dce_jaxpr(update, [True] * len(update.outvars))

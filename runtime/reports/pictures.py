@@ -44,10 +44,11 @@ class Estimate(NamedTuple):
 def plot_forest(
     estimates: Sequence[Estimate], heading: str, is_ratio: bool, path: Path
 ) -> None:
-    """Saves a forest plot, unless it would have no interval or too many lines.
+    """Saves a forest plot of the estimates.
 
-    With `is_ratio`, the estimates are odds, rate or hazard ratios. The axis is then
-    logarithmic, and the line of no effect stands at 1 instead of 0.
+    Nothing is saved if no estimate has an interval, or if there are more estimates than
+    `MAX_ESTIMATES`. With `is_ratio`, the estimates are odds, rate or hazard ratios. The
+    axis is then logarithmic, and the line of no effect stands at 1 instead of 0.
     """
     from matplotlib.ticker import LogLocator
 
@@ -88,7 +89,8 @@ def plot_survival(
     """Saves a Kaplan-Meier curve for each group, with its confidence band.
 
     `curves` has the rows of the survival table by the name of their group. A panel
-    below shows how many subjects of each group are still at risk at each of `times`.
+    below shows how many subjects of each group are *at risk* at each of `times`, which
+    means that they are still observed and have not had the event, such as death.
     """
     from diamond.runtime.monitoring.plot import (
         COLOURS,
@@ -112,9 +114,9 @@ def plot_survival(
             ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
             at_risk = {row["time"]: row["at_risk"] for row in rows}
             # `beyond` is the number at risk to show for times after the curve's end. It
-            # is 0 if every subject has had the event or been censored by then.
-            # Otherwise it is unknown, as when a site's policy has cut the curve short
-            # to hide small counts.
+            # is 0 if every subject has had the event or has been censored (is no longer
+            # observed) by then. Otherwise it is unknown, as when a site's policy has
+            # cut the curve short to hide small counts.
             num_gone = sum(row["events"] + row["censored"] for row in rows)
             beyond = 0 if num_gone == rows[0]["at_risk"] else None
             for time in times:

@@ -5,8 +5,9 @@ guarantee, and the *scheme*, which is the user's declaration of the run. A run m
 several *sites*, or holders of data, which a *coordinator* connects. Each of them has
 its own run directory, and a report shows what that one directory knows.
 
-A report is meant to be passed on, while a run directory may hold secret keys. This
-module therefore picks each value by name, and never copies a whole file.
+A report is meant to be passed on, while a run directory may hold secrets, such as
+cryptographic keys. This module therefore picks each value by name, and never copies a
+whole file.
 """
 
 import contextlib
@@ -49,7 +50,8 @@ def report_run(run_dir: Path) -> Report:
             f"This run has not finished: {status.state} at step {status.step:,}."
         )
     # A coordinator has no checkpoint until the run ends, so until then the scheme and
-    # the versions come from its own record of the run.
+    # the libraries' versions come from `served`, the record that `diamondc serve` keeps
+    # of the run.
     meta = {"scheme": served.scheme, **served.meta}
     try:
         if steps:
@@ -128,10 +130,10 @@ def _describe_bytes(
 ) -> Iterator[Section]:
     """Yields the section on the bytes sent, unless nothing was sent.
 
-    The source of the figures depends on who wrote the run directory. In order, the
+    The source of the byte counts depends on who wrote the run directory. In order, the
     branches below are for a site, the coordinator of sites, a run on the actor engine,
     and a run on the mesh engine. The first three have measured their bytes. The mesh
-    engine has not, so its figures are computed from the exchange plan.
+    engine has not, so its counts are computed from the exchange plan.
     """
     logged = _read_last(run_dir, "sent_bytes").get("sent_bytes", {})
     sent = Counter[str]()
@@ -142,8 +144,10 @@ def _describe_bytes(
         sent.update({f"site {member.rank}": 0 for member in status.members})
         with contextlib.suppress(FileNotFoundError):
             for event in iter_events(run_dir, ["heard"]):
-                # A `heard` event records a message that the coordinator received. The
-                # sender's number, modulo the number of sites, is the index of its site.
+                # A `heard` event records a message that the coordinator received. Its
+                # field `member` is the sender's number, which may exceed the number of
+                # sites. That number modulo the number of sites is the index of the
+                # sender's site.
                 sent[f"site {event['member'] % len(sent)}"] += event["num_bytes"]
         note = (
             "Measured at the coordinator: the arrays that it received in training. A "

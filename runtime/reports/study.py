@@ -25,8 +25,9 @@ from diamond.runtime.tasks.sums_contract import Records
 # The table of a survival curve, and the numbers at risk below its plot, show at most
 # this many points in time.
 MAX_TIMES = 11
-# A main table is laid out as a regression's coefficients if all of its keys are among
-# these.
+# A main table is laid out as a regression's coefficients if it has the fields `column`
+# and `coefficient`, and no fields other than these. Any other main table is shown as it
+# is.
 REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
@@ -37,9 +38,9 @@ SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 def describe_findings(findings: Findings) -> Iterator[Section]:
     """Yields the sections in the order of a paper.
 
-    The counts of included and excluded rows come first, then the description of the
-    cohort, the main result, and any further tables. The covariance matrix is left out,
-    since it is meant for programs.
+    The counts of included and excluded rows come first, then the descriptive statistics
+    of the *cohort* (the subjects whose rows were used), the main result, and any
+    further tables. The covariance matrix is left out, since it is meant for programs.
     """
     tables = {name: [*map(_name_group, x)] for name, x in findings.tables.items()}
     main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
@@ -118,8 +119,8 @@ def describe_flow(flow: Records) -> Section:
 def _describe_cohort(records: Records) -> Section:
     """Returns the table of baseline characteristics, with a column for each group.
 
-    A numeric variable gets its mean and standard deviation, and each level of a
-    categorical one gets its count and percentage.
+    A numeric variable gets its mean and standard deviation, and each level (distinct
+    value) of a categorical one gets its count and percentage.
     """
     groups = _group(records, "group")
     lines: dict[str, dict[Any, str]] = {}
@@ -195,9 +196,10 @@ def _describe_coefficients(
         values = [row.get(key) for key in keys]
         numbers = [format_cell(row["coefficient"]), format_cell(error)]
         text, p_value = _format_interval(*values), _format_p_value(row.get("p_value"))
-        # A coefficient of 0 without a standard error was not fitted. Either it is the
-        # reference level of a categorical column, or its column was left out, as a
-        # constant one is.
+        # A coefficient of 0 without a standard error was not fitted. Either it belongs
+        # to the reference level of a categorical column, the value with which the
+        # column's other values are compared, or its column was left out of the fit, for
+        # example because it is constant.
         if has_errors and not row["coefficient"] and error is None:
             numbers, p_value, text = ["", ""], "", "reference"
             if name not in references:
@@ -205,9 +207,10 @@ def _describe_coefficients(
         if name != INTERCEPT:
             estimates.append(Estimate(format_cell(name), text, *values))
         elif ratio:
-            # The intercept's exponential is the baseline odds or rate, and not a ratio.
-            # So it stays out of the plot, and the table shows it only if the model has
-            # no other coefficient.
+            # The exponential of the intercept is the odds or the rate of a row whose
+            # features are all 0, and is not a ratio. So the table's column of ratios
+            # leaves it blank, unless the model has no other coefficient. The intercept
+            # is never plotted.
             text = "" if rows[1:] else f"{ratio.removesuffix('_ratio')} {text}"
         table.append([format_cell(name), *numbers, text, p_value])
     if not has_errors:

@@ -21,7 +21,7 @@ from diamond.runtime.sweeps.standings import read_standings
 
 
 def report_sweep(directory: Path) -> Report:
-    """Reports the trials in a search's directory, even while the search goes on."""
+    """Reports the trials that a sweep has recorded in `directory`, even as it runs."""
     search, meta = read_standings(directory)
     paused = (trial.number for trial in search.trials if trial.status == "paused")
     warnings = [f"Trial {number} has not finished." for number in paused]

@@ -17,8 +17,9 @@ from diamond.runtime.storage.files import UrlError, find_cache_directory
 # The second slash is optional, since `Path` collapses the two into one.
 _PROTOCOL = re.compile(r"(s3|gs)://?")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
-# One request to a bucket should carry at most this much. Checkpoints are cut into files
-# of this size wherever they are written, so that any run can be copied to a bucket.
+# Diamond aims to send or fetch at most this many bytes in one request to a bucket. A
+# checkpoint's arrays are cut into pieces of this size even on a local disk, so that any
+# run can later be copied to a bucket.
 PIECE_BYTES = 16 * 2**20
 
 

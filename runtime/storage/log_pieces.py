@@ -3,11 +3,12 @@
     metrics.jsonl                          the first piece
     metrics.jsonl.000000052311-9c0e41d7    the piece that starts at byte 52,311
 
-A piece's name has the length and the CRC-32 of all that precedes it. A reader starts at
-the first piece, computes the next name from all that it has read, and goes on for as
-long as such a piece exists. A log that is a single object is simply a first piece that
-nothing follows. The pieces can also turn up on a local disk, if the user has downloaded
-a run with a tool other than Diamond.
+A piece's name ends with the length and the CRC-32 checksum of all of the log that
+precedes it. A reader starts at the first piece, computes the next name from all that it
+has read, and goes on for as long as such a piece exists. A leftover piece that
+continued other contents has another name, and is thus never read. A log that is a
+single object is simply a first piece that nothing follows. The pieces can also turn up
+on a local disk, if the user has downloaded a run with a tool other than Diamond.
 """
 
 import contextlib

@@ -2,8 +2,9 @@
 
 With `masked = true`, each *site*, or holder of data, adds random masks to what it sends
 to the coordinator. The masks cancel in the sum over all sites, so only that sum is
-revealed. This file lets a site check after a restart that it continues with the same
-partners from the same state. `diamondc status` shows it too.
+revealed. After a restart, this file lets a site check that it adds up its values with
+the same sites as before, and that all of them resume from the same model.
+`diamondc status` also reads the file.
 """
 
 import json
@@ -23,12 +24,12 @@ class MasksFile:
 
     Attributes:
         is_masked: Whether the run's latest settings mask its sums.
-        roster: At a site, a code that identifies the group of sites with which it has
-            agreed to add up its values. The sites compare this code to confirm who is
-            in the group.
+        roster: At a site, a short text that identifies the group of sites with which it
+            has agreed to add up its values. The sites compare this text with each other
+            to confirm who is in the group.
         transcripts: At a site, one digest for each checkpoint. It covers all sums that
             the site had received before that checkpoint. Sites with equal digests have
-            received the same sums.
+            received the same sums, and so resume from equal states.
     """
 
     is_masked: bool = False

@@ -15,8 +15,9 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-# This is the version of the format of these files. A file without a `version` is of
-# version 1. It can be read as it is, since every field that it lacks has a default.
+# This is the version of the format of these files. A file without a `version` field has
+# version 1. Such a file needs no conversion, since every field that it lacks has a
+# default.
 VERSION = 2
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"

@@ -1,8 +1,8 @@
-"""Builds the model that a scheme fits by sums, and binds it to the data.
+"""Builds the model that a scheme fits by sums, for the columns of its data.
 
 A scheme is the user's declaration of a run. Its `model` names either a built-in model
-from `MODELS` or an algorithm that the user has defined with `sums`. `make_passes` is
-the entry point for a run.
+from `MODELS` or an algorithm that the user has defined with `sums`. `make_sums` is the
+entry point for a run.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,7 +1,8 @@
 """Names the features and classes of a dataset, for a model that learns by sums.
 
-A run stores this description, the `Columns`, in its `inputs.json`, so that results can
-be labelled without the data. A site, which is one holder of data, also sends it to the
+The names are kept in a `Columns`, together with the number of rows and any scaling of
+the features. A run stores that object in its `inputs.json`, so that results can be
+labelled without the data. A site, which is one holder of data, also sends it to the
 coordinator of a run between sites, which has no data of its own.
 """
 
@@ -14,7 +15,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import format_value
 from diamond.runtime.tasks.sums_contract import Columns
 
-# The description is stored under this key, both in `inputs.json` and in the summary of
+# The `Columns` are stored under this name, both in `inputs.json` and in the summary of
 # its data that a site sends to the coordinator.
 COLUMNS = "columns"
 
@@ -23,7 +24,7 @@ def describe_columns(scheme: Scheme, data: Dataset) -> Columns:
     """Returns the names of a dataset's features and classes, and its number of rows."""
     state = data.fingerprint.preprocessing
     shapes = data.example_shapes()
-    # A coordinator has no data, and uses the description that a site has sent it.
+    # A coordinator has no data, and uses the `Columns` that a site has sent it.
     if COLUMNS in state:
         columns = read_columns(state)
     elif "layout" in state:

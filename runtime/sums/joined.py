@@ -35,8 +35,9 @@ def join_sums(main: Sums, name: str, other: Sums) -> Sums:
         return main.init(seed) | add_prefix(other.init(seed)) | {done_key: np.zeros(2)}
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
-        # The first call has a single dummy row, and serves only to find the shapes of
-        # the sums. Zeros of those shapes are kept for the passes that `other` sits out.
+        # `Passes` first calls this function with a single dummy row, only to find the
+        # shapes of the sums. Every later call must return the same shapes, so zeros of
+        # those shapes are kept for the passes in which `other` computes nothing.
         if not zeros:
             probe = other.statistics(select(params), rows)
             zeros.update({key: np.zeros(np.shape(x)) for key, x in probe.items()})

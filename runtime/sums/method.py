@@ -1,8 +1,8 @@
 """Lets the ordinary training loop and engines run a model that learns by sums.
 
 A `Method` tells the training loop how the steps of a run learn. `BySums` makes each
-step one pass over all rows, by wrapping the engine of gradient descent in a
-`PassEngine`.
+step one pass over all rows, by wrapping the engine that would otherwise run gradient
+descent in a `PassEngine`. The wrapped engine then only adds up the devices' sums.
 """
 
 import math
@@ -51,8 +51,9 @@ class PassEngine(Wrapper):
         self._gather = partial(gather_results, peers)
 
     def is_compiled(self, state: Any) -> bool:
-        # Answering True keeps the loop from telling the user that it is compiling,
-        # which takes little time compared with a pass.
+        # If this were False, the training loop would tell the user that it is
+        # compiling. Compiling takes little time compared with a pass over the rows, so
+        # that message is not wanted.
         return True
 
     def step(self, state: Any, batch: Batch) -> tuple[Any, Outputs]:
@@ -99,7 +100,7 @@ class BySums(Method):
 
 
 def open_session(scheme: Scheme, data: Dataset, options: ReadOptions) -> Session:
-    """Binds a scheme's model to its data, and limits the number of steps.
+    """Builds a scheme's model for its data, and returns the session that fits it.
 
     A step is one pass over the rows. A model may state in `max_passes` the most passes
     that it can need. The returned session's scheme then has no more steps than that.

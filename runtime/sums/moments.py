@@ -20,15 +20,18 @@ from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.tasks.sums_contract import LOSS, Columns
 
 Array = NDArray[Any]
-# Sums count as accurate if the variance is at least this share of the second moment.
-# Subtracting the squared mean from the second moment then loses at most three digits.
+# Sums count as accurate if the variance is at least this share of the second moment,
+# which is the mean of `(x - center)^2`. The variance is that moment minus
+# `(mean - center)^2`, and this subtraction then loses at most three digits.
 MIN_VARIANCE_SHARE = 1e-3
 # A spread under this fraction of the mean is only rounding error, so its column counts
 # as constant.
 ROUNDING = 1e-13
 MAX_NAMED_COLUMNS = 8
-# A model may have at most this many unknowns. Its sums form a square matrix with a row
-# for each unknown, which at this size takes 200 MB in fp64.
+# A model is refused if it has more *unknowns* than this. They are the coefficients that
+# a regression estimates, or the features whose principal components are sought. The
+# model's sums form a square matrix with a row for each unknown, which at this size
+# takes 200 MB in fp64.
 MAX_UNKNOWNS = 5000
 
 
@@ -114,7 +117,7 @@ def invert(matrix: Array, used: Array) -> Array:
 
 
 def check_unknowns(count: int) -> None:
-    """Raises `ValueError` if a square matrix of this side is too large to send."""
+    """Raises `ValueError` if a model has more than `MAX_UNKNOWNS` unknowns."""
     if count > MAX_UNKNOWNS:
         raise ValueError(
             f"the model has {count:,} unknowns, and a pass would sum the square of "
@@ -126,7 +129,8 @@ def check_unknowns(count: int) -> None:
 def get_units(columns: Columns) -> tuple[Array, Array]:
     """Returns `shift` and `scale`, which undo the standardization of the features.
 
-    A feature `x` is `shift + scale * x` in the table's own units.
+    If a model sees the standardized value `z` of a feature, the value in the table is
+    `shift + scale * z`. Without standardization, `shift` is 0 and `scale` is 1.
     """
     ones = np.ones(len(columns.features))
     return np.array(columns.shifts or 0 * ones), np.array(columns.scales or ones)

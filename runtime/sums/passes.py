@@ -3,11 +3,12 @@
 A *pass* sums a model's statistics over the rows of all sites, the holders of the data.
 To add up the devices' sums, it reuses the compiled step of synchronous data
 parallelism. A device's "batch" is its vector of sums, and the "loss" is the dot product
-of that vector with a parameter, so the "gradient" is the vector itself. Averaging
-gradients thus adds up sums, and checkpoints, the checks of the compiled communication,
-and runs between sites all work as they do for a neural network. `Passes.step` surrounds
-the compiled step with the work of the host: summing over the rows before it, and
-updating the model after it.
+of that vector with a parameter, so the "gradient" is the vector itself. Each device
+multiplies its vector by the number of devices, so the mean of the "gradients" is the
+total of the sums. Because the step is an ordinary one, checkpoints, the checks of the
+compiled communication, and runs between sites all work as they do for a neural network.
+`Passes.step` surrounds the compiled step with the work of the host: summing over the
+rows before it, and updating the model after it.
 """
 
 import dataclasses
@@ -33,8 +34,8 @@ from diamond.runtime.training.engine import FitError
 # The state has two entries beside the model's parameters: the vector in which the
 # all-reduce leaves the totals, and whether the model is done.
 TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
-# A chunk of rows has about this many values, so that it fits in the CPU's L2 cache
-# together with a temporary array or two.
+# A *chunk* is the rows that a model sums in one call. It has about this many values, so
+# that it fits in the CPU's L2 cache together with a temporary array or two.
 CHUNK_VALUES = 2**16
 StepFn = Callable[[State, Batch], tuple[State, Any]]
 
@@ -76,7 +77,7 @@ class Passes:
 
     Args:
         sums: The model.
-        columns: The description of the data that the model was built for.
+        columns: The names of the features and classes that the model was built for.
         data: The opened data. If a site has several devices, they divide its rows.
         num_devices: The size of the mesh.
         seed: The seed of the initial parameters.
@@ -104,9 +105,10 @@ class Passes:
         takes_views: bool = False,
     ) -> None:
         self._takes_views = takes_views
-        # A site's policy may change these two later. `min_rows` is the fewest rows that
-        # a count other than 0 may cover, and `may_sample` allows a pass to estimate its
-        # sums from a sample of the rows.
+        # A site's policy may later change the two attributes below. `min_rows` keeps
+        # small counts from pointing to individuals: a count that the site sends must be
+        # 0 or at least this large. `may_sample` allows a pass to estimate its sums from
+        # a sample of the rows.
         self.min_rows, self.may_sample = 1, True
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
@@ -119,9 +121,9 @@ class Passes:
         # The vector of sums has one more entry at its end. It holds the total weight of
         # the rows, by which the summed loss is divided to give its mean.
         size = sum(map(math.prod, self.shapes.values())) + 1
-        # Each chunk yields `size` sums, which must be added to a running total. A chunk
-        # therefore has at least as many values, or the adding would take longer than
-        # computing the sums.
+        # Each chunk yields `size` sums, which must be added to a running total. So a
+        # chunk is made large enough to hold about `size` values or more. With smaller
+        # chunks, the adding would take longer than computing the sums.
         self._chunk_rows = max(max(CHUNK_VALUES, size) // max(width, 1), 256)
         if not isinstance(data, SiteDataset):
             counts = SiteCounts(columns.num_rows, count_held_out(data), {})

@@ -24,8 +24,8 @@ from diamond.runtime.tasks.sums_contract import StudyRows
 # Data in memory is cut into blocks of this many chunks.
 CHUNKS_PER_BLOCK = 32
 # The number of threads is limited for two reasons. Each thread holds a piece of the
-# table in memory. And further threads would gain nothing, since they would mostly wait
-# for Python's global interpreter lock.
+# table in memory. Besides, further threads would gain nothing, since they would mostly
+# wait for Python's global interpreter lock.
 MAX_THREADS = 4
 
 
@@ -66,8 +66,9 @@ def add_up(
                 return total * (block.num_rows / count)
         return total
 
-    # The blocks already run in parallel, so BLAS is limited to one thread. Its own idle
-    # threads would otherwise keep the cores busy while they wait.
+    # The blocks already run in parallel, so NumPy's library for linear algebra (BLAS)
+    # is limited to one thread. Its other threads would spin while they wait for work,
+    # and so take the cores from the blocks.
     with _find_libraries().limit(limits=1, user_api="blas"):
         return sum(_start_threads().map(add_block, blocks))
 

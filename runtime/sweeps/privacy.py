@@ -2,8 +2,9 @@
 
 Each trial is a training run with its own guarantee of `epsilon` and `delta`. The choice
 of the best trial depends on all of them, however. So the guarantee for the chosen
-hyperparameters and the chosen model is the sum over all trials. The figures come from a
-*ledger*, the file in which each private run books what it spends.
+hyperparameters and the chosen model is the sum over all trials. The trials' values come
+from a *ledger*, a file in which each private run records its `epsilon` and `delta`
+before it trains.
 """
 
 from typing import Any
@@ -22,9 +23,9 @@ def count_spent(search: Search) -> dict[str, Any] | None:
     The result is None if the search is not private.
     """
     # A private sweep must state a `policy` that limits its total budget, and every
-    # trial books its share in that policy's ledger before it trains. The ledger, which
-    # is in the search's directory, therefore has all trials, including those that were
-    # stopped early or have failed.
+    # trial records its own `epsilon` and `delta` in that policy's ledger before it
+    # trains. The ledger, which is in the search's directory, therefore has all trials,
+    # including those that were stopped early or have failed.
     ledger = read_ledger(search.directory / PRIVACY_FILE)
     if not ledger.runs:
         return None

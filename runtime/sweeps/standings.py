@@ -20,7 +20,8 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import JOURNAL_FILE
 from diamond.runtime.sweeps.trial import Trial, read_trial
 
-# Under this key, the journal describes what was searched, so that a report can say it.
+# The journal's entry of this name has the scheme, the metric and the varied settings,
+# so that a report can show them.
 SEARCH_KEY = ("search",)
 
 

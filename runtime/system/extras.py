@@ -1,9 +1,9 @@
 """Builds the command that installs an *extra*, a group of optional dependencies.
 
 Diamond is not on PyPI, so a command that asks for `diamondc` by name may find nothing,
-or a stranger's package. The command names the local Git clone that Diamond was
-installed from instead. Without that clone, it names the packages that the extra
-consists of.
+or a stranger's package. The command that is built here names the local Git clone that
+Diamond was installed from instead. Without that clone, it names the packages that the
+extra consists of.
 """
 
 import contextlib

@@ -14,7 +14,8 @@ from pathlib import Path
 # These words and the path of a log make the note that points a user to it.
 NOTE = "the native log is in "
 # This shell script waits for the end of its input, and then deletes an empty file. It
-# ignores the stop signals, which a scheduler sends to every process of a job.
+# ignores the signals that ask a run to stop. A scheduler such as Slurm sends those to
+# every process of a job, and the script must outlive the process whose log it deletes.
 _DELETE_IF_EMPTY = 'trap "" INT TERM HUP USR1; read -r _; [ -s "$0" ] || rm -f "$0"'
 
 
@@ -26,8 +27,10 @@ def keep_fatal_messages() -> None:
     the first setting without the user's doing, since Diamond's network code sets it and
     child processes inherit it.
 
-    gRPC sets the logger's level when JAX connects the processes, which is after XLA has
-    set it. Setting `GRPC_VERBOSITY=ERROR` therefore undoes either cause.
+    XLA sets the logger's level first, from `TF_CPP_MIN_LOG_LEVEL`. gRPC sets it again
+    from `GRPC_VERBOSITY` when JAX connects the processes, and the later value wins. So
+    `GRPC_VERBOSITY=ERROR` brings the messages back, whichever variable had silenced
+    them.
     """
     level = os.environ.get("TF_CPP_MIN_LOG_LEVEL", "")
     default = "NONE" if level.isdecimal() and int(level) > 3 else ""
@@ -64,9 +67,9 @@ def redirect_stderr() -> Path:
 def recover(log: Path) -> str:
     """Returns the text of this process's log, and restores the file if it is gone.
 
-    A normal exit deletes the log. After that, JAX still waits for the run's other
-    processes, and may abort. The text is therefore read through file descriptor 2,
-    which stays open even if the file has been deleted.
+    A normal exit deletes the log. Later in that exit, JAX still waits for the run's
+    other processes, and may abort with a message. The text is therefore read through
+    file descriptor 2, which stays open even if the file has been deleted.
     """
     output = os.pread(2, os.fstat(2).st_size, 0)
     # Usually the file still exists. `touch` then fails, and the file is left as it is.

@@ -2,8 +2,9 @@
 
 A plugin is a user's Python file that adds a model, a loss or the like. If it raises an
 exception, a command shows the plugin's line and does not report a bug. Only the command
-line records which files are plugins. A Python program that calls Diamond therefore gets
-the original exception.
+`diamondc` records which files are plugins, in `PLUGIN_FOLDERS`. In a Python program
+that calls Diamond that set stays empty, so no exception is converted, and the program
+gets the original one.
 """
 
 import linecache
@@ -57,8 +58,9 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
         >>> as_plugin_failure(KeyError("from no plugin"))
     """
     is_worded = isinstance(error, Failure)
-    # The training loop wraps a `DataError` in another error, which says what was saved.
-    # So the cause is checked too.
+    # The training loop wraps a `DataError` in another error, which tells the user what
+    # was saved before the run stopped. The `DataError` is then that error's
+    # `__cause__`, so the cause is checked too.
     is_of_data = isinstance(error, DataError) or isinstance(error.__cause__, DataError)
     if is_worded and not (is_of_data or isinstance(error, InvalidSchemeError)):
         return None
@@ -69,8 +71,9 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
     # The outermost exception has the fullest message, and the innermost the origin.
     while isinstance(cause, Exception) and not is_out_of_memory(cause):
         if isinstance(cause, OSError):
-            # No setting is to blame for an `OSError`. One that may be temporary counts
-            # as a failure of the run, and any other as one of its setup.
+            # An `OSError` does not mean that the scheme is invalid. It becomes a
+            # `RunError` if it may be temporary, as one of the network or of reading
+            # data may be, and a `SetupError` otherwise.
             may_pass = is_of_data or isinstance(cause, ConnectionError | TimeoutError)
             kind = RunError if may_pass else SetupError
         if found := _find_plugin_line(cause, files):

@@ -1,11 +1,11 @@
-"""Merges a site's description of its own data into the settings of a table.
+"""Merges a site's own column names, codes and units into the settings of a table.
 
-The sites of a study, such as hospitals, share one scheme, but their files may use other
-column names, codes and units than it does. A site states these differences in a
-*description*, which it passes with `--site-data`. The description is merged into the
-table's settings only when the files are read, so its contents are neither stored nor
-sent. `files/names.py` then renames the columns, and `files/translation.py` converts the
-values.
+The sites of a run, such as hospitals, share one scheme. But their files may use other
+column names, units and *codes* (such as 1 for "male") than the scheme does. A site
+states these differences in a file, its *description*, which it passes with
+`--site-data`. The description is merged into the table's settings only when the files
+are read, so its contents are neither stored nor sent. `files/names.py` then renames the
+columns, and `files/translation.py` converts the values.
 """
 
 import dataclasses
@@ -25,8 +25,9 @@ from diamond.runtime.tables.values import select_names
 class DescribedTable(Table):
     """A table's settings, together with the description of one site.
 
-    The `repr` of the settings is part of the key under which statistics are cached, so
-    a changed description makes the table be read again.
+    The statistics of a large table are cached, and are looked up by the `repr` of these
+    settings, among other things. If the description changes, so does that `repr`, and
+    the statistics are computed anew.
 
     Attributes:
         columns: The columns that the site has described. Each lists, as text, all
@@ -57,7 +58,8 @@ def apply_description(
     own = _list_settings(description)
     stated = {x: repr(value) for x, value in own.items()}
     # Unlike `repr`, `format_term` omits arguments at their defaults. The digest thus
-    # stays the same when a later release adds an argument.
+    # stays the same when a later release adds an argument. Otherwise a resumed run
+    # would take its description to have changed.
     stated["columns"] = repr(sorted(map(format_term, description.columns)))
     own["digest"] = (
         f"{CONTENTS_KEY} of site {site}'s description",

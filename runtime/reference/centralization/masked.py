@@ -3,12 +3,14 @@
 Under secure aggregation, each of N members adds random masks to what it sends. The
 masks cancel in the sum, so other codecs give the same mean as without masks, up to
 rounding, and need no reference of their own. `int8` differs, since its integers can be
-added only if all members use the same scale for a block of values. That scale comes
-from the sum of the members' largest magnitudes, which is itself a masked sum, of
-fixed-point numbers with 80 fractional bits. L is the largest integer that this sum may
-map to. It leaves room for each member's rounding, so that the integers' sum cannot
-overflow. For one block, let p_i be the values of member i plus its residual e_i of
-error feedback, and C(p) what is left of p after encoding and decoding:
+added only if all members use the same scale for a block of values. To agree on that
+scale, each member finds the largest magnitude in its block, and the members add these
+up in another masked sum, as fixed-point numbers with 80 fractional bits. The scale is
+that total divided by an integer L, so the members' scaled values add up to at most L in
+magnitude. Rounding to an integer may add another 1/2 for each member, so L lies N/2
+below the largest integer of 8 or 16 bits, and the sum cannot overflow. For one block,
+let p_i be the values of member i plus its residual e_i of error feedback, and C(p) what
+is left of p after encoding and decoding:
 
     L     = 127 - ceil(N/2), or 32767 - ceil(N/2) for more than 16 members
     scale = sum_i (floor(2^80 max |p_i|) + 1) / (2^80 L)

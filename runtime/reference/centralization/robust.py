@@ -1,16 +1,18 @@
 """NumPy reference for `allreduce(reduce = median | trimmed | clipped, faulty = f)`.
 
-These means withstand f faulty replicas among N, the *members*. For each tensor, member
-i sends an array v_i, which is compressed and decoded on the way. Sort the N values of
-an element, with NaN last. `median` is the middle one, or the mean of the two in the
-middle. `trimmed` is the mean of all but the first f and the last f. `clipped` starts at
-the median y, and repeats three times
+These means stay near the values of the sound replicas even if f of the N replicas, or
+*members*, send arbitrary values. For each tensor, member i sends an array v_i, which is
+compressed and decoded on the way. Sort the N values of an element, with NaN last.
+`median` is the middle one, or the mean of the two in the middle. `trimmed` is the mean
+of all but the first f and the last f. `clipped` starts at the median y, and repeats
+three times
 
     y <- y + (1/N) sum_i (v_i - y) min(1, r / |v_i - y|)
 
-where r is the (f + 1)-th largest of the lengths |v_i - y|. So no member pulls y further
-than r / N. A member whose length is NaN or infinite is left out of the sum. If r itself
-is NaN or infinite, more than f members are faulty, and nothing is clipped or left out.
+where r is the (f + 1)-th largest of the lengths |v_i - y|. Each difference v_i - y is
+thus cut to a length of at most r, so in one repetition no member moves y by more than
+`r / N`. A member whose length is NaN or infinite is left out of the sum. If r itself is
+NaN or infinite, more than f members are faulty, and nothing is clipped or left out.
 
 References:
     Yin, Chen, Ramchandran and Bartlett, "Byzantine-robust distributed learning", arXiv
@@ -37,8 +39,10 @@ def reduce_robustly(
     context: ExchangeContext,
 ) -> tuple[Leaves, list[Any]]:
     """Returns the robust mean of `values[member][leaf]`, and the codecs' new states."""
-    # The reference for top-k has only an all-reduce. Applied to one member alone, it
-    # returns what that member sends.
+    # A robust mean needs each member's decoded values separately. `compression.push`
+    # gives those for other codecs, but top-k is implemented only as an all-reduce. So
+    # that all-reduce is run on each member alone, where its mean is just what the
+    # member sends.
     if isinstance(codec, TopK):
         alone = [
             compression.all_reduce(codec, [leaves], [state], context)

@@ -21,7 +21,7 @@ from diamond.runtime.training.engine import FitError
 
 
 def components(term: Components, columns: Columns, tolerance: float) -> Sums:
-    """Builds `components`. The solution is direct, and needs no tolerance."""
+    """Builds `components`, which does not iterate and so ignores `tolerance`."""
     rank, width = term.rank, len(columns.features)
     moments.check_unknowns(width)
     if rank > width:
@@ -48,8 +48,8 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         if not spread.any():
             names = moments.name_columns(columns.features)
             raise FitError(f"all rows have the same {names}: choose other `inputs`")
-        # LAPACK computes small eigenvalues more accurately if the columns with the
-        # largest spread come first.
+        # NumPy's eigensolver (LAPACK) computes small eigenvalues more accurately if the
+        # columns with the largest standard deviation come first.
         order = np.argsort(-spread)
         values, vectors = np.linalg.eigh(scatter[np.ix_(order, order)])
         values = np.maximum(values[::-1], 0)

@@ -2,9 +2,11 @@
 
 A group is the rows that have the same value in the column that the setting `by` names.
 The first pass over the rows finds the means. The second sums the squared deviations
-from them, which is more accurate than deriving variances from raw squares. Each level
-of a categorical column, each class of the target, and the event of a survival study
-become columns of 0 and 1, whose mean is a share of the rows.
+from them, which is more accurate than deriving variances from raw squares. A *level* is
+one of the values of a categorical column. Each level and each class of the target
+becomes a column of 0 and 1, whose mean is a share of the rows. So does the table's
+`event` column, if it has one, which says whether a subject had an outcome such as
+death.
 """
 
 from collections.abc import Callable
@@ -142,8 +144,9 @@ class _Description:
     def tabulate(self, params: Arrays) -> Records:
         table, (has_events, _) = [], params["notes"]
         for i, (column, level) in enumerate(self.lines[: None if has_events else -1]):
-            # The column that defines the groups needs no line. The name "" is the
-            # target's if the table has no target, so it gets no line either.
+            # The column that defines the groups is constant within each, so it gets no
+            # line. If the data has no target, the target's name is "", and that line is
+            # skipped too.
             if column in ("", self.groups.column):
                 continue
             for k in np.flatnonzero(params["weight"]):

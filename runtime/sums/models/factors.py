@@ -3,10 +3,12 @@
     minimize  sum_i w_i * ((r_i - u_i . v_i)^2 + l2 * (|u_i|^2 + |v_i|^2))
 
 The table's two categorical columns name a user and an item. Row i has the rating r_i,
-the weight w_i, and the factors u_i of its user and v_i of its item. One pass over the
-rows solves for all users, and the next for all items. The penalty is inside the sum, so
-it grows with the number of ratings, as in Zhou et al., "Large-scale parallel
-collaborative filtering for the Netflix prize" (2008).
+the weight w_i, and the *factors* u_i of its user and v_i of its item, which are learned
+vectors of length `rank`. The setting `l2` is the strength of the penalty. One pass over
+the rows solves for all users' factors with the items' held fixed, and the next pass
+does the reverse. The penalty is inside the sum, so it grows with the number of ratings,
+as in Zhou et al., "Large-scale parallel collaborative filtering for the Netflix prize"
+(2008).
 
 Each site, or holder of data, sends `max(users, items) * (rank + 1) * (rank + 2) / 2`
 numbers a pass. Each sum covers the ratings of a single user or item, so whoever
@@ -36,8 +38,9 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
     rank, sizes = term.rank, [len(values) for values in columns.categories.values()]
 
     def init(seed: int) -> Arrays:
-        # Ratings are mostly positive, so the leading factor of the solution is too.
-        # Positive initial values are therefore closer to that solution.
+        # Ratings are mostly positive, and the leading singular vectors of a positive
+        # matrix have positive entries. Positive initial values therefore start closer
+        # to the solution than values of random sign.
         items = np.abs(np.random.default_rng(seed).normal(size=(sizes[1], rank)))
         return {
             "users": np.zeros((sizes[0], rank)),

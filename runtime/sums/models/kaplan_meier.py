@@ -1,5 +1,9 @@
 """`kaplan_meier`: survival curves from counts in fixed bins, and the log-rank test.
 
+Each row has a time, at which its subject either had the *event*, such as death, or was
+*censored*, which means no longer observed. Until that time the row is *at risk*. A
+survival curve estimates the share of subjects without the event by each time.
+
 A site, which is one holder of data, sends no exact times. It counts its events and
 censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`,
 where `every` and `until` are settings of the model. There is a bin for each exact time
@@ -7,10 +11,12 @@ of the grid, one for the gap between each two neighbouring times, and one for al
 after the last. The numbers at risk at the times of the grid are thus exact, unless a
 site's policy forbids small counts. The site then *pools* them, by moving rows to nearby
 bins until each count is 0 or large enough (`training/evaluation/bins.py`). Within a
-gap, the order of events and censoring is unknown, so a censored row counts as half at
-risk, as in a life table.
+gap, the order of events and censoring is unknown, so a row that is censored there
+counts as half a row at risk of the gap's events, as in an actuarial life table.
 
-The log-rank test is stratified by site, so each site can use its exact times. For the
+The log-rank test asks whether the groups of rows that the setting `by` defines have the
+same survival. It is *stratified* by site, which means that it compares only rows of the
+same site. Each site can therefore use its exact times without sending them. For the
 test, a site sends the observed minus the expected events of each group, and their
 covariance.
 """
@@ -44,9 +50,9 @@ def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:
     return Sums(
         model.init,
         model.statistics,
-        # The all-reduce adds the sites' sums by scaling them up and taking their mean.
-        # Its rounding errors may leave a count slightly off a whole number, so the
-        # counts are rounded.
+        # The all-reduce adds the sites' sums by multiplying them by the number of
+        # devices and taking their mean. Its rounding errors may leave a count slightly
+        # off a whole number, so the counts are rounded.
         lambda params, totals: totals | {"counts": totals["counts"].round()},
         lambda before, after: True,
         max_passes=1,
@@ -66,7 +72,8 @@ class _Curves:
         return {
             # For each group and bin, this counts the censored rows and the events.
             "counts": np.zeros((size, 2, 2 * len(self.times))),
-            # Pooling may have moved at most this many rows past any time.
+            # This bounds the error that pooling causes in the number of events, or of
+            # censored rows, up to any time.
             "slack": np.zeros(()),
             "excess": np.zeros(size),
             "covariance": np.zeros((size, size)),
@@ -145,15 +152,17 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
 
     censored, events = counts
     at_risk = (censored + events)[::-1].cumsum()[::-1]
-    # Pooling may move the last rows to an earlier bin, which would drop the curve to 0.
-    # So the curve is cut off at the last bin after which more than `slack` rows remain.
+    # Pooling may move the last rows to an earlier bin. If those are events, it would
+    # seem that nobody survives that bin, and the curve would wrongly drop to 0. So the
+    # curve is cut off at the last bin after which more than `slack` rows remain.
     end = max(np.sum(at_risk - events > slack), 1) if slack else len(events)
     is_gap = np.arange(len(events)) % 2
     exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
     survival = np.cumprod(1 - events / exposed)
     error = np.sqrt(np.cumsum(events / exposed / (exposed - events)))
     margin = special.ndtri((1 + inference.CONFIDENCE) / 2) * error
-    # The interval is widened to cover the rows that pooling has moved.
+    # The confidence interval is widened by the share of the rows at risk that pooling
+    # may have moved.
     factor = np.exp(np.hypot(margin, slack / exposed))
     return [
         {

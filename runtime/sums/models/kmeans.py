@@ -4,10 +4,10 @@
 
 The usual initializations take rows as the first centers, and those rows would have to
 leave their site, the holder of the data. Here the first pass over the rows finds the
-mean and spread of each column, and the centers start at random points around that mean.
-A center without rows moves next to the center of the cluster with the largest squared
-error, and so splits that cluster (Linde, Buzo and Gray, "An algorithm for vector
-quantizer design", 1980).
+mean and standard deviation of each column, and the centers start at random points
+around that mean. A center without rows moves next to the center of the cluster with the
+largest squared error, and so splits that cluster (Linde, Buzo and Gray, "An algorithm
+for vector quantizer design", 1980).
 
 A site sends `clusters * (features + 2) + features + 1` numbers a pass.
 """
@@ -24,8 +24,9 @@ from diamond.runtime.sums import moments
 from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, Rows, Sums
 from diamond.runtime.training.engine import FitError
 
-# The first centers are scattered around the mean by this many standard deviations.
-# Centers that start further out are often left without rows.
+# The first centers are normally distributed around the mean, with this fraction of each
+# column's standard deviation. A center that starts further out is often nearest to no
+# row at all.
 RADIUS = 0.3
 
 

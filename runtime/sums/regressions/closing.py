@@ -1,7 +1,9 @@
 """Adds a closing pass over the rows, for robust standard errors and the AUROC.
 
-Both need the final coefficients, so they are summed once the regression has converged.
-Robust and clustered errors come from the sandwich estimator:
+Robust standard errors stay valid if the model is wrong about the variance of the rows,
+and clustered ones also if rows are correlated. They and the AUROC, the area under the
+ROC curve, need the final coefficients, so their sums are taken once the regression has
+converged. Both kinds of errors come from the sandwich estimator:
 
     covariance = factor * H^-1 (sum_g s_g s_g^T) H^-1
 
@@ -10,9 +12,10 @@ rows that may be correlated, such as one patient's visits. With `errors = cluste
 rows that share a value in the table's `group` column form a cluster. With
 `errors = robust`, each row is a cluster of its own.
 
-With G clusters, the factor is G / (G - 1). For least squares with n rows and k
-coefficients, it is also multiplied by (n - 1) / (n - k). These are the defaults of R's
-`sandwich::vcovCL`. For a Cox model the factor is 1, as in R's `coxph`.
+The factor corrects for small samples. With G clusters, it is G / (G - 1). For least
+squares with n rows and k coefficients, it is also multiplied by (n - 1) / (n - k).
+These are the defaults of R's `sandwich::vcovCL`. For a Cox model the factor is 1, as in
+R's `coxph`.
 """
 
 import numpy as np
@@ -45,8 +48,8 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
     if not (is_robust or has_auroc):
         return sums
     state: Arrays = {k: np.zeros(()) for k in ("is_closed", "clusters", "log_odds")}
-    # The AUROC is computed from histograms of the scores, so it is not exact. The two
-    # values are the AUROC and a bound on its error.
+    # The AUROC is computed from histograms of the rows' scores, or linear predictors,
+    # so it is not exact. The two values are the AUROC and a bound on its error.
     state["auroc"] = np.zeros(2)
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
@@ -71,8 +74,9 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
 
     def needs_whole_site(params: Arrays) -> bool:
         # A cluster's gradient must be summed over all its rows before it is squared.
-        # The AUROC's histograms must cover the whole site before bins with too few rows
-        # for its policy are merged. So neither can be computed chunk by chunk.
+        # A site's policy may forbid small counts, and the AUROC's histograms then merge
+        # bins with too few rows, which needs the counts of the whole site. So neither
+        # can be computed chunk by chunk.
         is_whole = model.term.errors == "clustered" or has_auroc
         return bool(is_whole and params["is_done"]) or sums.needs_whole_site(params)
 
@@ -126,9 +130,11 @@ def _count_scores(model: LinearModel, params: Arrays, rows: StudyRows) -> Array:
     if not params["is_done"]:
         return np.zeros((2, 2, NUM_SCORE_BINS))
     _, (scores,) = model.make_design(params, rows)
-    # The bins have equal widths in the probability that a row would have if both
-    # classes were equally frequent. A rare class would otherwise crowd all rows into
-    # the lowest bins.
+    # `log_odds` is the logarithm of the ratio of the two classes' sizes. The sigmoid of
+    # a score minus `log_odds` is the probability that the row would have if both
+    # classes were equally frequent. The bins have equal widths in that probability.
+    # With the plain probability, a rare class would put nearly all rows into the lowest
+    # bins.
     chances = (1 + np.tanh((scores - params["log_odds"]) / 2)) / 2
     bins = np.minimum(chances * NUM_SCORE_BINS, NUM_SCORE_BINS - 1).astype(int)
     labels = np.where(rows.weights > 0, rows.y, -1)

@@ -2,11 +2,18 @@
 
     hazard of a row = baseline of its site (time) * exp(offset + x W)
 
-A site is one holder of data, and each site is a stratum. The rows at risk at an event
-thus all belong to one site, so a site never has to send the times of its events. A site
-sends the gradient of its partial likelihood (`risk_sets.py`) and the lower triangle of
-the Hessian. The model has no intercept, but its arrays keep an unused entry for one, so
-that `newton.py` can treat it like any other regression.
+Each row has a time, at which its subject either had the *event*, such as death, or
+ceased to be observed. The *hazard* is the rate of events among the rows that are still
+*at risk*, which have reached neither end. W holds the coefficients, and `offset` is a
+known term that the data may give for each row. The *baseline* is never estimated,
+because the *partial likelihood* only compares a row that had the event with the rows at
+risk at that time, and the baseline cancels there.
+
+A site is one holder of data. Each has its own baseline (it is a *stratum*), so rows are
+compared only within their site, and a site never has to send the times of its events. A
+site sends the gradient of its partial likelihood (`risk_sets.py`) and the lower
+triangle of the Hessian. The model has no intercept, but its arrays keep an unused entry
+for one, so that `newton.py` can treat it like any other regression.
 """
 
 from collections.abc import Iterator
@@ -31,8 +38,9 @@ from diamond.runtime.sums.regressions.risk_sets import PartialLikelihood
 from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.training.engine import FitError
 
-# A coefficient is taken to grow without bound once the curvature along it, per event
-# and in standardized units, has fallen below this.
+# If the likelihood keeps rising as a coefficient grows, it becomes ever flatter. So a
+# coefficient is taken to have no finite estimate once the loss's curvature along it,
+# per event and for a standardized column, has fallen below this.
 VANISHED = 1e-10
 MAX_OVERFLOWS = 12
 _COUNTS = ("num_rows", "num_events", "sites_without_events", "weighted_sites")
@@ -82,16 +90,16 @@ class _Hazards(LinearModel):
         site, (x, _, weights) = self._differentiate(params, rows, by_row=False), rows
         events = weights * rows.roles[EVENT]
         total = events.sum()
-        # Far from the solution, rounding may leave no curvature. A small floor on the
-        # diagonal keeps the Hessian invertible.
+        # Far from the solution, the Hessian may round to a singular matrix. A small
+        # floor on the diagonal keeps the Hessian invertible.
         floor = degeneracy.FLAT * total * newton.get_scales(params)[:, 0] ** 2
         hessian = np.pad(site.hessian, (1, 0)) + np.diag(
             floor * (params["num_steps"] > 0)
         )
         # `newton.py` takes the columns' means from the intercept's row of the Hessian,
         # which in other regressions holds weighted sums of the columns. A Cox model has
-        # no such row, so it is filled here with the columns' sums over the rows that
-        # had the event.
+        # no intercept, so that row would be empty. It is filled here with the columns'
+        # sums over the rows that had the event.
         sums = np.r_[total, events @ x - total * params["center"]]
         hessian[:, 0] = self.get_basis(params) @ sums
         counts = np.count_nonzero(weights), np.count_nonzero(events)

@@ -18,8 +18,9 @@ from diamond.runtime.training.engine import FitError
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
 COLLINEAR = 1e-11
-# A direction separates the classes if its total movement of rows away from their own
-# class is less than this fraction of its total movement of rows towards it.
+# Rounding keeps the test for separation from being exact. So a direction counts as
+# separating if it moves rows away from their own class, in total, by less than this
+# fraction of how far it moves rows towards it.
 SEPARATING = 1e-8
 # If the loss curves less in some direction than this fraction of its curvature along
 # single coefficients, that curvature cannot be told from rounding error.
@@ -30,10 +31,11 @@ def list_references(columns: Columns, mean: Array) -> list[int]:
     """Returns the index of the reference level of each categorical column.
 
     A column's one-hot features add up to 1, which makes them collinear with the
-    intercept. So one level, the *reference*, is left out of the fit. It is the first of
-    the column's levels that has any rows, which means that the `mean` of its feature is
-    positive. A column with missing values needs no reference, since its features do not
-    add up to 1 in every row.
+    intercept. So one *level*, or value of the column, is left out of the fit. It is
+    called the *reference*, since the coefficients of the other levels are then
+    differences from it. The reference is the first level that occurs in any row, as a
+    positive `mean` of its feature shows. A column with missing values needs no
+    reference, since its features do not add up to 1 in every row.
     """
     return [
         group[mean[group] > 0][0]
@@ -82,8 +84,9 @@ def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
 
     Such a direction moves only rows whose class is already predicted with certainty,
     which is a sign of separation. The usual test for separation examines the direction
-    of the last Newton step. But one long step can reach this flat region, where later
-    steps are only rounding noise, so that test would miss it.
+    of the last Newton step. But one long step can reach coefficients at which the loss
+    is flat. The directions of later steps are then only rounding noise, so that test
+    would miss the separation.
     """
     inflation = np.abs(np.diag(inverse) * np.diag(hessian))
     return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
@@ -98,7 +101,7 @@ def name_separating(
     or linear predictor, except that K classes have K - 1.
 
     Args:
-        columns: The description of the features, which has their names.
+        columns: The names of the features, and the levels of categorical columns.
         direction: The change of the coefficients, as `[features, outputs]`.
         spread: The standard deviation of each feature, and 0 for a reference level.
         curvatures: For each feature, the sum over rows of its value times the second
@@ -109,9 +112,11 @@ def name_separating(
     for group in _list_categories(columns):
         own = curvatures[group]
         if len(group) and np.isclose(np.trace(own.sum(0)), np.trace(total), 1e-6, 0):
-            # If the reference level is the separated one, the coefficients of all other
-            # levels seem to diverge. So compare each level with the one whose rows are
-            # predicted least certainly, which does not diverge.
+            # Coefficients are differences from the reference level. If it is that
+            # level's rows that are predicted perfectly, the coefficients of all other
+            # levels diverge, and the wrong levels would be named. So each level is
+            # compared instead with the level whose rows are predicted least certainly,
+            # which is not separated.
             steady = group[np.linalg.eigvalsh(own)[:, 0].argmax()]
             moves = np.linalg.norm(direction[group] - direction[steady], axis=1)
             has_rows = own.any((1, 2)) | (spread[group] > 0)

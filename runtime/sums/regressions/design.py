@@ -1,12 +1,14 @@
 """Computes a regression's features from a table's columns, as its `terms` say.
 
-The `terms` are the transforms that the user lists: logarithms, powers, bands, splines
-and interactions. The regression itself sees only the derived features, so it needs no
-code for the transforms. Each transform works on NumPy arrays, which fitting uses, and
-on JAX arrays, which prediction uses.
+The `terms` are the transforms that the user lists: logarithms, powers, bands (a number
+cut into ranges, with a one-hot feature for each), splines, and interactions (products
+of the features of several columns). The regression itself sees only the derived
+features, so it needs no code for the transforms. Each transform works on NumPy arrays,
+which fitting uses, and on JAX arrays, which prediction uses.
 
-Splines are restricted cubic splines, in the basis of Harrell, "Regression Modeling
-Strategies" (2015), 2.4.
+Splines are restricted cubic splines, which are cubic between given points, the *knots*,
+and linear beyond the outermost ones. Their features are those of Harrell, "Regression
+Modeling Strategies" (2015), 2.4.
 """
 
 import bisect
@@ -33,13 +35,14 @@ class Variable(NamedTuple):
 
     features: Sequence[str]
     compute: Callable[[Any], list[Any]]  # from `Rows.x` to a vector for each feature
-    # These are the levels of a categorical column. The first is the reference, with
-    # which the others are compared.
+    # These are the *levels*, or distinct values, of a categorical column. The first is
+    # the reference, with which the others are compared.
     levels: tuple[str, ...] = ()
-    # A spline's features can be recombined into B-splines, each of which is zero
-    # outside one range of the column's values. These are those ranges. A site's policy
-    # checks that each holds enough rows, since a B-spline's sum depends on the rows in
-    # its range alone.
+    # Linear combinations of a spline's features give B-splines, each of which is zero
+    # outside one range of the column's values. This field lists those ranges. Whoever
+    # receives the features' sums can combine them in the same way, and so learns a sum
+    # over the rows of one range alone. A site's policy therefore checks that each range
+    # holds enough rows to hide an individual.
     supports: Sequence[tuple[float, float]] = ()
 
     def drop_reference(self) -> "Variable":
@@ -52,8 +55,8 @@ class Design:
     """The features of a regression, and how to compute them from a table's rows.
 
     Attributes:
-        columns: The description of the derived features. Numeric features come first,
-            then interactions, then the one-hot features of categorical columns.
+        columns: The names of the derived features. Numeric features come first, then
+            interactions, then the one-hot features of categorical columns.
         variables: The features that stand for each column of the table, by its name.
         interactions: The variables that each interaction multiplies.
 

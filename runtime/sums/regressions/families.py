@@ -1,9 +1,12 @@
 """Defines the families of regression: Gaussian, categorical and Poisson.
 
-A row's *score* is its linear predictor, and a family is the distribution of the target
-given the score. Each family supplies the derivatives of its loss, a starting point for
-Newton's method (`newton.py`), and its statistics of fit. `linear_model.py` documents
-the methods that the families share with the Cox model.
+A row's *score* is its linear predictor: the intercept plus its features times their
+coefficients. A *family* is the distribution of the target given the score. Each family
+supplies the derivatives of its loss, a starting point for Newton's method
+(`newton.py`), and its statistics of fit. Chief among those is the *deviance*, which
+measures how far the fit falls short of one that matches every row exactly. The *null
+deviance* is that of a model without features. `linear_model.py` documents the methods
+that the families share with the Cox model.
 """
 
 from abc import abstractmethod
@@ -32,8 +35,8 @@ from diamond.runtime.tasks.sums_contract import LOSS, Arrays, Columns, StudyRows
 from diamond.runtime.training.engine import FitError
 
 # An offset is a known term that is added to a row's score. It is the logarithm of a
-# rate or of odds, so one beyond this limit must be a mistake, such as a value whose
-# logarithm was not taken.
+# rate or of odds, so a magnitude beyond this limit must be a mistake, such as a value
+# whose logarithm was not taken. The fit then stops with an error.
 MAX_OFFSET = 50.0
 # *Separation* means that some columns predict the target of some rows perfectly, so
 # that coefficients grow without bound. The test for it starts after this many Newton
@@ -43,7 +46,11 @@ STEPS_BEFORE_SEPARATION_TEST = 5
 
 
 class Family(LinearModel):
-    """A generalized linear model with its canonical link: each row has its own loss."""
+    """A generalized linear model, whose loss is a sum of one term for each row.
+
+    The score is the target's mean for `linear`, its log odds for `logistic`, and the
+    logarithm of its mean for `poisson`.
+    """
 
     @abstractmethod
     def differentiate(self, scores: Array, y: Array) -> likelihoods.Derivatives:
@@ -104,8 +111,10 @@ class Family(LinearModel):
         """
         moves = np.zeros((2, 2))
         if params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST and not self.l2:
-            # The coefficients themselves reveal complete separation, and their last
-            # step reveals quasi-complete separation, which affects only some rows.
+            # If all rows can be predicted perfectly, the coefficients themselves point
+            # in a separating direction. If only some rows can, some coefficients
+            # converge while the others keep growing, and the last step points in the
+            # direction of that growth.
             for row, name in enumerate(("weights", "step")):
                 gains = gain(params[name].T @ design) * rows.weights
                 moves[row] = -np.minimum(gains, 0).sum(), np.maximum(gains, 0).sum()
@@ -119,10 +128,10 @@ class _Gaussian(Family):
     differentiate = staticmethod(likelihoods.squared_error)
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        # One sum serves two purposes, because a stored run can be resumed only if the
-        # number of sums stays the same. The first pass uses it for the term of the
-        # log-likelihood that depends only on the rows' weights. Later passes use it to
-        # count the rows.
+        # This one sum serves two purposes. A second sum would change the size of the
+        # stored state, and runs that are already stored could then not be resumed. The
+        # first pass uses the sum for the term of the log-likelihood that depends only
+        # on the rows' weights. Later passes use it to count the rows.
         weights = rows.weights[rows.weights > 0]
         if params["num_steps"]:
             return {"rows_or_log_weights": np.array(len(weights), float)}
@@ -148,8 +157,9 @@ class _Gaussian(Family):
         rows = params["num_rows"]
         freedom = rows - count_coefficients(params)
         inflation = (rows - self.has_intercept) / freedom
-        # A run that began in format 2 of the run directory did not store the
-        # log-likelihood's constant term, so its log-likelihood is reported as unknown.
+        # A run that an earlier release began, in format 2 of the run directory, did not
+        # store the log-likelihood's constant term, so its log-likelihood is reported as
+        # unknown.
         constant = params["saturated"] if params["saturated"] and freedom else np.nan
         return {
             "deviance": loss,
@@ -312,10 +322,10 @@ class _Counts(Family):
         return {"saturated": totals["saturated"], "null_deviance": 2 * loss}
 
     def guess(self, totals: Arrays, products: Products) -> Guess:
-        # The guess is one Newton step from the model without features. Adding slopes
-        # raises the mean of `exp(score)`, so the intercept is lowered by half the
-        # scores' variance. That keeps the mean rate right if the columns are normally
-        # distributed.
+        # The guess is one Newton step from the model without features. Coefficients
+        # other than 0 make the scores vary between rows, which raises the mean of
+        # `exp(score)`, so the intercept is lowered by half the scores' variance. That
+        # keeps the mean rate right if the columns are normally distributed.
         exposure, scatter, cross, ridge = products
         rate, loss = self._fit_null(totals)
         slopes = solve(rate * scatter + ridge, cross)

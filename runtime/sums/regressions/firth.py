@@ -1,16 +1,20 @@
-"""Fits a logistic regression with Firth's correction of its bias.
+"""Fits a logistic regression with Firth's penalty, against small-sample bias.
 
-The coefficients then stay finite even if some columns predict the class perfectly. With
-w_i the weight of row i, the fit is:
+With few rows, maximum likelihood gives coefficients that are too large on average. The
+penalty corrects that, and keeps them finite even if some columns predict the class
+perfectly. With w_i the weight of row i, the fit is:
 
     minimize  sum_i w_i * loss_i  -  log det(Hessian) / 2
 
-This objective has the gradient of the ordinary loss on *enlarged rows*: a row with
-leverage h counts as h / 2 more cases of each class. Leverages need the Hessian of all
-rows at the current coefficients, so a step takes two passes over the rows. The first
-sums that Hessian, and the second sums over the enlarged rows. The objective's exact
-Hessian would need sums of products of three columns, so the Hessian of the enlarged
-rows stands in for it, with a secant correction (BFGS) along the last step.
+A row's *leverage* h measures its influence on the fit. It equals
+`w * p * (1 - p) * x^T Hessian^-1 x`, for the row's features x and its predicted
+probability p. The objective has the same gradient as the ordinary loss on *enlarged
+rows*, in which each row gets two copies of weight h / 2, one with each class. Leverages
+need the Hessian of all rows at the current coefficients, so a step takes two passes
+over the rows. The first sums that Hessian, and the second sums over the enlarged rows.
+The objective's exact Hessian would need sums of products of three columns, so the
+Hessian of the enlarged rows stands in for it, with a secant correction (BFGS) along the
+last step.
 
 Firth, "Bias reduction of maximum likelihood estimates" (1993).
 """

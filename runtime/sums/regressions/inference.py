@@ -1,6 +1,8 @@
 """Computes Wald's confidence intervals and tests, for the tables of a regression.
 
-A table is a list of records, each a dict from the names of its cells to their values.
+Wald's method assumes that an estimate's error, divided by its standard error, follows a
+normal or a Student's t distribution. A table is a list of records, each a dict from the
+names of its cells to their values.
 """
 
 import math

@@ -13,8 +13,9 @@ import numpy as np
 
 from diamond.runtime.sums.moments import Array
 
-# Log rates are capped here. Such a rate exceeds any real count, and sums of it are
-# still finite in fp32.
+# A Poisson regression's score, the logarithm of its predicted count, is capped at this
+# value. `exp(60)` exceeds any real count, and sums of such values are still finite in
+# fp32.
 MAX_LOG_RATE = 60.0
 
 
@@ -53,7 +54,11 @@ def squared_error(scores: Array, y: Array) -> Derivatives:
 
 
 def poisson_deviance(scores: Array, y: Array) -> Derivatives:
-    """Returns half the deviance of each count, whose mean is `exp(score)`."""
+    """Returns the Poisson loss of each count, whose mean is `exp(score)`.
+
+    The loss is the negative log-likelihood, shifted so that it is 0 if the mean equals
+    the count. That is half of what statistics calls the deviance.
+    """
     scores = np.minimum(scores, MAX_LOG_RATE)
     means = np.exp(scores)
     residuals = means - y

@@ -32,7 +32,8 @@ from diamond.runtime.sums import moments
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, StudyRows
 
-# This stands for an unknown objective, so that the next one counts as an improvement.
+# The solver stores this huge value if it does not know the objective, its penalized
+# loss. Whatever value the next pass finds then counts as an improvement.
 NO_OBJECTIVE = 1e300
 
 
@@ -64,8 +65,9 @@ class LinearModel(ABC):
 
     # Least squares estimates the variance of the target from the residuals.
     is_least_squares = False
-    # A baseline hazard, as in a Cox model, absorbs any shift of all scores, so such a
-    # model has no intercept.
+    # A Cox model multiplies `exp(score)` by an arbitrary function of time, its
+    # *baseline*. Adding a constant to all scores would only rescale that function, so a
+    # model with a baseline has no intercept.
     has_baseline = False
     # This is the second derivative of every row's loss when all scores are zero.
     # Dividing the first pass's Hessian by it gives the columns' sums of products.
@@ -145,14 +147,16 @@ class LinearModel(ABC):
             "descent": (),
             "num_steps": (),
             "is_done": (),
-            # A run that was stored in format 2 of the run directory lacks all
-            # parameters from here on, which are then zero. The basis is stored as a
-            # lower triangle, and is all zeros unless the columns are whitened.
+            # A run that an earlier release stored, in format 2 of the run directory,
+            # lacks all parameters from here on, and they are read as zeros. The basis
+            # is stored as a lower triangle, and is all zeros unless the columns are
+            # whitened.
             "basis": moments.count_pairs(size),
             # This is the lower triangle of the covariance of `weights`.
             "covariance": moments.count_pairs(size * outputs),
-            # A model without an intercept cannot move `center` to the columns' means,
-            # so it stores their difference here.
+            # Moving `center` shifts all scores, and only an intercept can make up for
+            # that. So a model without one leaves `center` alone, and stores here the
+            # columns' means minus `center`.
             "off_center": size - 1,
             "num_rows": (),
             "deviance": (),

@@ -9,8 +9,8 @@ moments give the starting point, such as the least-squares solution for `linear`
 `logistic` the solution of linear discriminant analysis. That pass is repeated if the
 columns must first be centered or decorrelated. Each further pass yields a Newton step.
 For `linear`, the start is already the solution up to rounding, and these steps only
-restore the precision that solving the normal equations has lost. A step that raises the
-objective is shortened, at the cost of a pass.
+remove the rounding error, which solving from sums of products magnifies. A step that
+raises the objective is shortened, at the cost of a pass.
 
 Each site, or holder of data, sends the gradient and the lower triangles of the
 Hessian's blocks: about `features^2 / 2` numbers a pass for each pair of outputs. A
@@ -44,8 +44,9 @@ class Newton:
 
     model: LinearModel
     tolerance: float
-    # The covariance comes from the Hessian before the last step, so it converges one
-    # pass later than the coefficients do.
+    # The standard errors come from the inverse of the Hessian, which a pass sums at the
+    # coefficients from before its step. So they converge one pass later than the
+    # coefficients do.
     refines_errors: bool = True
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
@@ -98,9 +99,10 @@ class Newton:
         """Returns the columns' center and spread, with spread 0 for those left out.
 
         The spread is the standard deviation. Constant columns are left out, and so is
-        the reference level of each categorical column. If the old center was too far
-        from the columns' means for the sums to be accurate, only a better center is
-        returned.
+        the *reference level* of each categorical column: the one value whose one-hot
+        feature is dropped, since it follows from the others and the intercept. A fit
+        with a ridge penalty keeps all levels. If the old center was too far from the
+        columns' means for the sums to be accurate, only a better center is returned.
         """
         model = self.model
         (mean, spread, is_accurate), _ = moments.split_gram(center, gram)
@@ -111,7 +113,8 @@ class Newton:
             return {"center": mean}
         references = [] if model.l2 else degeneracy.list_references(model.columns, mean)
         if not (model.has_intercept or model.has_baseline):
-            # The first categorical column keeps all levels, in place of an intercept.
+            # Without an intercept, the one-hot features of the first categorical column
+            # are not redundant, so it keeps all of them.
             references = references[1:]
         spread[references] = 0
         place = (

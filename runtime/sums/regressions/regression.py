@@ -2,8 +2,9 @@
 
 A family (`families.py`) supplies the sums over the rows, and Newton's method
 (`newton.py`) updates the coefficients from them. A logistic regression may add Firth's
-correction, or, if the data has very many rows, find its starting point on a sample of
-them. Robust errors and the AUROC add a closing pass over the rows (`closing.py`).
+penalty, which keeps its coefficients finite (`firth.py`), or, if the data has very many
+rows, find its starting point on a sample of them. Robust standard errors and the area
+under the ROC curve (AUROC) add a closing pass over the rows (`closing.py`).
 """
 
 from functools import partial
@@ -90,8 +91,9 @@ def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
             return start
         if not rough.done(params, after):
             return after if after[_LEFT] else start
-        # A column that is constant in the sample was left out, but it may vary in the
-        # other rows.
+        # The fit to the sample has left out a column, for example because it is
+        # constant there. That column may vary in the other rows, so the fit starts
+        # anew.
         if not after["spread"].all():
             return start
         kept = {name: after[name] for name in ("center", "spread", "basis", "weights")}

@@ -21,8 +21,8 @@ from diamond.runtime.tasks.sums_contract import Arrays, Records
 
 FEW_CLUSTERS = 30
 INTERCEPT = "(intercept)"
-# The covariance table has a record for each pair, so it is limited to this many
-# coefficients.
+# The covariance table has a record for each pair, so it is left out if the model has
+# more coefficients than this.
 MAX_COVARIANCE_SIDE = 300
 
 
@@ -52,8 +52,10 @@ def tabulate(model: LinearModel, params: Arrays) -> Records:
 def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
     """Returns the tables of notes, reference levels, fit and covariance, by name.
 
-    An unfinished fit has only the first two. The covariance is also left out if it is
-    very large, or if the fit has no standard errors.
+    A *reference level* is the value of a categorical column with which its other values
+    are compared. An unfinished fit has only the notes and the reference levels. The
+    covariance is also left out if it is very large, or if the fit has no standard
+    errors.
     """
     tables = {"notes": [{"note": note} for note in _iter_notes(model, params)]}
     means = params["center"] + params["off_center"]
@@ -80,7 +82,9 @@ def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
 def _has_errors(model: LinearModel, params: Arrays) -> bool:
     """Returns whether the stored standard errors are of the kind that was asked for.
 
-    Robust errors replace the classical ones only in a last pass (`closing.py`).
+    Every Newton step stores the classical errors, from the inverse Hessian. If the
+    setting `errors` asks for robust or clustered ones, they replace those only in a
+    last pass (`closing.py`), so a fit that ended before it has the wrong kind.
     """
     return model.term.errors == "classical" or bool(params["is_closed"])
 
@@ -93,7 +97,8 @@ def _measure_fit(model: LinearModel, params: Arrays) -> dict[str, Any]:
         fit["clusters"] = params["clusters"] or math.nan
     if not model.l2:
         fit |= model.measure_fit(params)
-        # The variance of least squares is one more parameter.
+        # Akaike's criterion (AIC) charges for each estimated parameter. Least squares
+        # also estimates the variance of the residuals, which counts as one more.
         fit["aic"] = 2 * (count + model.is_least_squares - fit["log_likelihood"])
     if "auroc" in params and params["auroc"].any():
         fit["auroc"], fit["auroc_error_bound"] = params["auroc"]

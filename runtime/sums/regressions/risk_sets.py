@@ -1,11 +1,16 @@
 """Computes Cox's partial likelihood of one site's rows, with Efron's method for ties.
 
-A site is one holder of data, and forms one stratum. When its rows are sorted with the
-latest time first, the rows at risk at any time are the first ones, so sums over them
-are running totals. Events at the same time are *tied*, and their order is unknown.
-Efron's method takes d tied events one at a time. At the k-th of them, counted from 0,
-each of the d rows counts as 1 - k / d of a row at risk. If rows have weights, each tied
-event gets the mean weight of the d events, as in R's `coxph`.
+Each row has a time, at which its subject either had the *event*, such as death, or was
+*censored*, which means no longer observed. Until then the row is *at risk*. The partial
+likelihood is a product over the events. Each factor is the probability that, of all
+rows at risk at that time (the *risk set*), this one had the event.
+
+A site is one holder of data, and its rows are compared only with each other. When the
+rows are sorted with the latest time first, the rows at risk at any time are the first
+ones, so sums over them are running totals. Events at the same time are *tied*, and
+their order is unknown. Efron's method takes d tied events one at a time. At the k-th of
+them, counted from 0, each of the d rows counts as 1 - k / d of a row at risk. If rows
+have weights, each tied event gets the mean weight of the d events, as in R's `coxph`.
 """
 
 import itertools
@@ -73,7 +78,9 @@ class PartialLikelihood:
         loss: The negative log partial likelihood.
         gradient: `[features]`.
         hessian: `[features, features]`.
-        overflows: Whether a score was too large, which makes the results wrong.
+        overflows: Whether a score was above `MAX_SCORE`, or that of an event below
+            `-MAX_SCORE`. The other results are then unreliable, and `cox.py` shortens
+            its last step or raises an error.
     """
 
     def __init__(
@@ -146,7 +153,7 @@ class PartialLikelihood:
         # The Hessian needs the features' second moments over the rows at risk at each
         # event, which would take a matrix for each time. Swapping the two sums avoids
         # that: each row's outer product is added once, weighted by the row's cumulative
-        # hazard.
+        # hazard, which is the sum of `hazards` over the events at which it is at risk.
         products = (weighted * cumulative) @ design.T + hazards.sum() * self._at_risk
         self.hessian += (products - (means * counts) @ means.T)[1:, 1:]
         self._at_risk += weighted @ design.T
@@ -156,9 +163,10 @@ class PartialLikelihood:
             self._blocks.append((order, slopes, risks, means @ hazards))
 
     def find_row_gradients(self) -> Array:
-        """Returns each row's gradient, which is minus its score residual.
+        """Returns each row's contribution to the gradient of the loss.
 
-        The shape is `[features, rows]`. Without `by_row`, all values are 0.
+        Survival analysis calls its negative the row's "score residual". The shape is
+        `[features, rows]`. Without `by_row`, all values are 0.
         """
         gradients, earlier = np.zeros(self._shape), np.zeros(len(self._at_risk))
         for order, slopes, risks, hazards in reversed(self._blocks):

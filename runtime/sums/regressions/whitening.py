@@ -1,11 +1,12 @@
 """Finds a basis in which nearly collinear columns are uncorrelated, or *white*.
 
-Sums of products square the condition number, so rounding erases the differences between
-columns such as a calendar year, its square and its cube. The inexact sums still show
-how to combine the columns so that the next pass over the rows loses less. Two such
-passes reach the precision of a QR decomposition of the rows. This is Fukaya et al.,
-"Shifted CholeskyQR for computing the QR factorization of ill-conditioned matrices"
-(2020).
+The matrix `X^T X` of the columns' sums of products has the square of the condition
+number of the data X, so it loses twice as many digits. Rounding then erases the
+differences between columns such as a calendar year, its square and its cube. The
+inexact sums still show how to combine the columns so that the next pass over the rows
+loses less. Two such passes reach the precision of a QR decomposition of the rows. The
+method is that of Fukaya et al., "Shifted CholeskyQR for computing the QR factorization
+of ill-conditioned matrices" (2020).
 """
 
 import numpy as np
@@ -21,7 +22,8 @@ ILL_CONDITIONED = 1e-4
 def is_white(covariance: Array) -> bool:
     """Returns whether the columns are decorrelated enough for accurate sums.
 
-    That is so if their variance exceeds 0.01 in every direction.
+    Whitening aims at a variance of 1 in every direction, and more than 0.01 in every
+    direction is accepted.
     """
     return bool((np.linalg.eigvalsh(covariance) > 0.01).all())
 

@@ -3,7 +3,8 @@
 A *name* is a text that labels something, such as a category or a class. Numbers and
 times are parsed in one *form*, which is a way of writing them: with a decimal point or
 comma, and with the day or the month first. A value that does not fit the form becomes
-null. Callers can tell it from a missing value, since its original text is not missing.
+null. A missing value becomes null too, so a caller tells the two apart by looking at
+the original text.
 """
 
 import contextlib
@@ -45,9 +46,9 @@ class ColumnType(NamedTuple):
     Attributes:
         kind: `numbers`, `times`, `names`, `text` or `values`. `text` is free text for a
             tokenizer. `values` is for a column of names that another file of the table
-            stores as numbers, booleans or times. Its text is respelled as that file
-            would print it, so that `01` here and the number 1 there become the same
-            name, `1`.
+            stores as numbers, booleans or times. Each text of such a column is parsed
+            and then printed as the other file's value would be, so that the text `01`
+            in this file and the number 1 in that one become the same name, `1`.
         form: One of the kind's `FORMS`, or "" if the kind has none.
         missing_values: Further texts that stand for a missing value.
     """

@@ -97,7 +97,8 @@ def list_columns(blocks: Sequence[RowBlock]) -> dict[str, set[ColumnKind]]:
 def require_columns(blocks: Sequence[RowBlock], names: Collection[str]) -> None:
     """Checks that each file has each of these columns exactly once.
 
-    A file of JSON Lines may omit a key, whose values then count as missing.
+    A file of JSON Lines is allowed to lack a column, whose values then count as missing
+    in that file.
 
     Raises:
         DataError: If a file lacks a column, or has it twice.
@@ -131,7 +132,7 @@ def choose_labels(
     has_classes: bool,
     log: LogFn = no_log,
 ) -> list[RowBlock]:
-    """Decides whether each labelled column gives its labels or its numbers.
+    """Decides whether each labelled column is read as its labels or as its numbers.
 
     Stata, SPSS and SAS store a value as a number with a label, such as 1 for "male".
     `uses` says how the scheme uses each column. A column keeps its labels if it is used
@@ -152,10 +153,10 @@ def choose_labels(
         for name, stored in file.find_stored(file.described).items():
             term = file.described[name]
             missing[stored] = list_missing(term)
-            # A site may describe its own data, and map the column's values to the
-            # scheme's (`tables/description.py`). If it gives those values as text, the
-            # column is read as labels. If it gives them as numbers, the column is read
-            # as numbers.
+            # With `--site-data`, a site may map this column's values to those that the
+            # scheme uses (`tables/description.py`), and the column must then be read as
+            # the mapping spells them. If any of the site's own values there is a text,
+            # the column is read as labels, and otherwise as numbers.
             if types := {type(x) for code in term.codes for x in code.own}:
                 own = own - {stored} if str in types else own | {stored}
         return file._replace(reader=file.reader.use_numbers(own, missing, log))
@@ -337,11 +338,12 @@ def hash_values(column: pa.ChunkedArray) -> NDArray[np.float64]:
 def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
     """Returns a function from a row's index in the table to a hash of its values.
 
-    A site's policy uses the hash to count distinct rows, so that copies of one person's
+    A site's policy may demand that each sum which leaves the site covers a minimum
+    number of rows. The policy counts distinct hashes, so that copies of one person's
     row do not pass for many people. The hash covers unused columns too, since two
     people may agree in all that are used. It omits columns of row numbers, and columns
     that come from the names of directories such as `year=2024`. Copies of a row may
-    differ in those, and would then count as distinct.
+    differ in those, and would count as distinct if they were hashed.
     """
     starts = np.cumsum([0, *count_rows(blocks)])
 

@@ -60,7 +60,9 @@ from diamond.runtime.tables.files.text import (
 MAX_UNCACHED_BYTES = 64 * 2**20
 # Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
-# These two bound a record batch, which is the unit in which training reads the table.
+# An Arrow file consists of record batches, each of which training reads as one block. A
+# batch has at most `ROWS_PER_BLOCK` rows, and fewer if its libsvm vectors would
+# otherwise have more than `VALUES_PER_BLOCK` values once they are made dense.
 ROWS_PER_BLOCK = 2**16
 VALUES_PER_BLOCK = 2**23
 MAX_INDEX_BYTES = 64 * 2**20
@@ -88,8 +90,9 @@ def open_text(
         data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
         part = Part(path, dialect, data.removeprefix(BOM_UTF8), dialect.first_line)
         return dialect, [InMemoryReader(parse_part(parse, part))]
-    # The directory depends only on the file, so tables with other settings reuse its
-    # parts if they find the same dialect.
+    # The directory's name depends only on the text file, and not on the scheme. So a
+    # scheme with other settings reuses the parts, as long as it reads the file in the
+    # same dialect.
     identity = f"{path.absolute()}\0{stat_file(path)}"
     parts_dir = cache_root / CACHE_DIR / make_cache_key(os.fsencode(identity))
     hint = (

@@ -25,8 +25,9 @@ from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SEPARATORS = ",;\t|"
-# A file whose only column is free text is parsed with this separator, which no text
-# contains, so that commas do not split its lines.
+# A file whose only column is free text is parsed with this control character as its
+# separator. Ordinary text does not contain it, so each line stays one value even if it
+# has commas.
 UNSPLIT = "\x1f"
 CHUNK_BYTES = 2**20
 MAX_SNIFFED_ROWS = 100
@@ -56,9 +57,9 @@ class Hints(NamedTuple):
             a trained model predicts, since the hints describe the training files and
             this file may be written differently. A detected dialect then takes
             precedence if its header has all `names`.
-        rules: The rules of the release under which the run began
-            (`data/old_formats.py`). Under the rules of the first release, only the
-            separator is detected.
+        rules: How the release of Diamond that began the run read its data, which a
+            resumed run keeps to (`data/old_formats.py`). The first release detected
+            only the separator.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.
     """
@@ -164,10 +165,11 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     lines = list(itertools.islice(_read_lines(path, encoding), 1000))
     marked, lines = lines, [line.lstrip("\ufeff") for line in lines]
     names = set(map(fold_name, hints.names))
-    # If the hints are not binding, detection is tried first, and wins if it finds all
-    # expected columns. The first try keeps the hint on quotes, because detection never
-    # concludes that quotation marks are ordinary text. The second try drops that hint
-    # too.
+    # If the hints are not binding, the dialect is first detected without them, and the
+    # result is used if its header has all expected columns. There are up to two such
+    # tries. The first keeps the hint on quotes, because detection cannot find out by
+    # itself that quotation marks are ordinary text. The second drops that hint too. If
+    # both fail, the hints are followed after all.
     for quotes in () if hints.is_binding else dict.fromkeys([hints.quotes, None]):
         free = Hints(quotes=quotes, names=hints.names, text=hints.text)
         dialect = detect_dialect(path, encoding, free)
@@ -202,8 +204,9 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         header, *rows = (record.cells for record in table[1])
         num_names = len(names.intersection(map(fold_name, header)))
         fit = sum(len(row) == len(header) for row in rows) / max(len(rows), 1)
-        # A comma loses ties, since it may be a decimal comma: rows such as `1,5;2,5`
-        # also split into equally many cells at their commas.
+        # If separators are otherwise equally good, the comma loses, since it may be a
+        # decimal comma: rows such as `1,5;2,5` also split into equally many cells at
+        # their commas.
         return num_names, len(header) > 1, fit, table[0].separator != ","
 
     dialect, (header, *body) = max(tables, key=rate)
@@ -252,8 +255,8 @@ def match_value(separator: str, quotes: str) -> str:
 
     As in pyarrow, a quotation mark opens a value only at its start. Text may follow the
     closing mark of a value on one line. A value that spans lines must end at its
-    closing mark. Otherwise two stray marks on different lines would be taken for one
-    long value.
+    closing mark. Without that last rule, two stray marks on different lines would be
+    taken for one long value.
     """
     end = rf"[{re.escape(separator)}\r\n]"
     escape, slash = (r'\\[\s\S]|""', r"\\") if quotes == "backslash" else ('""', "")

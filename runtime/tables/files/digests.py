@@ -38,8 +38,9 @@ def load_or_compute(
 def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
     """Returns the SHA-256 of each file's size and its first and last bytes.
 
-    This identifies a large file cheaply. Changes in the middle are detected later, by a
-    checksum that is kept for each block of rows.
+    This identifies a large file cheaply. The hash misses a change in the middle that
+    keeps the size. Such a change is detected when training reads that block of rows,
+    since a run also keeps a checksum of each block that it has read.
     """
     digests = {}
     for path in list_paths(blocks):

@@ -55,7 +55,8 @@ TYPES = {"date": pa.date32(), "datetime": TIME, "float32": pa.float32()}
 class ForeignReader(InMemoryReader):
     """A table in memory, of which some columns can also be read as numbers.
 
-    `numbers` maps the index of each such column to its numeric reading.
+    Such a column holds labels or other text in `table`. `numbers` maps its index to the
+    values to use instead if the scheme needs numbers.
     """
 
     def __init__(self, table: pa.Table, numbers: Mapping[int, pa.Array]) -> None:
@@ -108,9 +109,9 @@ def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
 
 
 # Opening a file gives three things: its reader, a `Dialect` that says how it is
-# written, and the number that each row has in its sheet. Only a spreadsheet has the
-# last two. Having a dialect makes later stages treat its cells like those of a CSV
-# file.
+# written, and the number that each row has in its sheet. For a file of Stata, SPSS or
+# SAS, the dialect is None and there are no row numbers. A spreadsheet gets a dialect so
+# that later stages treat its cells like those of a CSV file.
 Opened = tuple[ForeignReader, Dialect | None, Sequence[int]]
 
 
@@ -124,7 +125,8 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
         return _read_variables(path, function, hints.encoding), None, ()
-    # Without a header, a column is named by its position, so empty columns must be
+    # Without a header, columns are named by their positions, as `c1`, `c2` and so on.
+    # Dropping an empty column would rename those after it, so empty columns are then
     # kept.
     options = {"sheet": hints.sheet, "keeps_gaps": hints.header == 0}
     sheets = _call_library("python_calamine", path, **options)
@@ -247,8 +249,8 @@ def _choose_sheet(
             counts[sheet] = max((len(names & x) for x in headers), default=0)
     if hints.sheet is not None and hints.sheet in counts:
         return hints.sheet
-    # A sheet that is too large to read may be the wanted one, unless another sheet has
-    # all the columns.
+    # A sheet that is too large to read may be the wanted one. So the file is refused,
+    # unless another sheet has all the columns that the scheme names.
     if too_large and not (names and len(names) in counts.values()):
         raise DataError(
             f"{too_large[0]}, which is too large: delete the stray cells beyond its "
@@ -257,9 +259,10 @@ def _choose_sheet(
     for problem in too_large:
         log(as_warning(f"{problem}, and is too large to search for the columns"))
     best, *equals = (x for x in counts if counts[x] == max(counts.values()))
-    # The hints are not binding for a file on which a trained model predicts. A workbook
-    # with several sheets is then refused, because `diamondc predict` has no log in
-    # which to say which sheet it chose.
+    # If there are several sheets, the file is refused when two are equally likely, or
+    # when the scheme names a sheet that is not there. It is also refused when a trained
+    # model predicts on it (`is_binding` is False), because `diamondc predict` has no
+    # log in which to say which sheet it chose.
     if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):
         advice = "set `sheet` to one of them" if hints.is_binding else "save one alone"
         raise DataError(
@@ -289,9 +292,10 @@ def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> 
     names = tuple(unicodedata.normalize("NFC", name.strip()) for name in header.cells)
     dialect = Dialect("utf-8", ",", header.first_line, "double", names)
     columns = [pa.array(x.cells[i] for x in body) for i in range(len(names))]
-    # `check_totals` refuses a row near the end that begins with a word such as `Total`.
-    # It is written for text files, and its error names a line. So it gets a text with
-    # one line for each row of the sheet, which makes that line the row's number.
+    # `check_totals` refuses a row near the end that begins with a word such as `Total`,
+    # since a row of totals is not an example. That function is written for text files,
+    # and its error names a line. So it gets a text with one line for each row of the
+    # sheet, which makes that line the row's number.
     text = "\n".join(repr(rows.get(n + 1)) for n in range(max(rows))).encode()
     check_totals(Part(path, dialect, text, 1), pa.table(columns, names=names))
     numbers = {}

@@ -88,7 +88,8 @@ def _read_rows(sheet: Any, keeps_gaps: bool) -> list[tuple[int, list[Any]]]:
     if not sheet.height:
         return []
     # The first column is kept even if it is empty. A row is a comment if its first cell
-    # begins with `#`, so no other column may move into that place.
+    # begins with `#`, and dropping an empty first column could thus turn a row of data
+    # into a comment.
     rows, columns = [], {0}
     for number, cells in enumerate(sheet.iter_rows(), 1):
         if cells.count("") < len(cells):
@@ -153,8 +154,9 @@ def read_variables(
     labelled = read("read_sas7bcat", catalog)[1] if catalog else metadata
     variables = []
     for name, values in columns.items():
-        # SAS finds labels through a column's display format, whose name may end in a
-        # width: `SEX6.` refers to the labels `SEX.`.
+        # In SAS, a column names the set of labels for its values through its display
+        # format. That name may end in a display width, which is removed here: `SEX6.`
+        # refers to the set `SEX.`.
         key = re.sub(r"\d+\.\d*$", ".", metadata.variable_to_label.get(name, ""))
         labels = labelled.value_labels.get(key, {})
         kind = type(next((x for x in values if x is not None), None)).__name__

@@ -140,8 +140,10 @@ class ArrowStreamReader:
         """Reads the named columns of one record batch."""
         with pa.OSFile(str(self._path)) as file:
             reader = pa.ipc.open_stream(file)
-            # Any earlier batch may have changed the dictionaries that decode this one,
-            # so seeking is not possible.
+            # A dictionary-encoded column stores indices into a list of values, and the
+            # stream may change that list between batches. If the stream has such a
+            # column, all earlier batches must therefore be read first. Otherwise the
+            # reader jumps straight to the batch.
             if self._has_dictionaries:
                 for _ in range(block_index):
                     reader.read_next_batch()

@@ -4,8 +4,9 @@ Numbers have a decimal point or a decimal comma, and dates have the day or the m
 first. A single value such as `1,234` or `03/04/2024` fits both forms. So
 `examine_column` parses the whole column in both, and `choose_form` takes the one that
 fits all values. If both fit and disagree, the scheme's setting `decimal` or `dates`
-decides. Without that setting, the column takes the form that the table's other columns
-need. If they do not settle it either, the user gets an error instead of a guess.
+decides. Without that setting, the column follows any other column of the table that
+fits only one form. If the other columns do not settle it either, the user gets an error
+instead of a guess.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -105,10 +106,10 @@ def choose_form(
     """Returns the form of a column, or None if all forms give the same values.
 
     `use` is the column's role, which selects the advice in an error. `setting` is the
-    form that the scheme states, if any. `likely` has the forms that other columns of
-    the table need. If this column fits both forms with different results, and `likely`
-    has exactly one form, that form is chosen. `DataError` is raised if no form fits, or
-    if the choice stays open.
+    form that the scheme states, if any. `likely` has each form that is the only one to
+    fit some other column of the table. If this column fits both forms with different
+    results, and `likely` has exactly one form, that form is chosen. `DataError` is
+    raised if no form fits, or if the choice stays open.
     """
     misfits, ambiguous = evidence
     forms = [form for form in FORMS[kind] if setting in (None, form)]
@@ -163,18 +164,21 @@ def refuse_close_calls(
     """Refuses a column in which a single row could decide what other rows mean.
 
     A single `1,5` can only have a decimal comma, so it turns every `1,234` in its
-    column from 1234 into 1.234. Differential privacy cannot hide a row that changes all
-    others. So a private run takes the decimal comma, or the month first, only if the
-    scheme says so or if at least two rows need it. Removing one row may then cause the
-    table to be refused, but it never changes the values of the other rows.
+    column from 1234 into 1.234. The noise of differential privacy hides only a row's
+    own contribution, and not its effect on all other rows. So where the two forms give
+    different values, a private run takes the decimal comma, or the month first, only if
+    the scheme says so or if at least two rows fit no other form. Removing one row may
+    then cause the table to be refused, but it never changes the values of the other
+    rows.
 
     Args:
         blocks: All rows of the table, including those that the scheme's filter `where`
             leaves out.
-        ranges: For each column that the filter tests against a range with `within`, the
-            type as which it is parsed for that test. This type is checked instead of
-            the column's usual one, which has no form if the column is also used as a
-            category.
+        ranges: For each column that `where` tests against a range with `within`, the
+            type as which its text is parsed for that test. This type is checked instead
+            of the column's usual one. A column that is also used as a category is
+            usually read as names, which have no form, so its parsing for the test would
+            otherwise go unchecked.
         config: The table's settings.
 
     Raises:
