@@ -16,8 +16,8 @@ def count_tpu_hosts() -> int:
     """Returns the number of hosts in this machine's Cloud TPU pod, or 0 outside one."""
     from jax._src import clusters
 
-    # Neither class asks the cloud's metadata server unless this machine has TPU chips,
-    # so the check is quick on other machines.
+    # These classes are JAX's detectors of TPU pods. Neither asks the cloud's metadata
+    # server unless this machine has TPU chips, so the check is quick on other machines.
     for pod in (clusters.GkeTpuCluster, clusters.GceTpuCluster):
         if pod.is_env_present():
             return pod.get_process_count()
@@ -81,9 +81,9 @@ def get_process_index_and_count() -> tuple[int, int]:
 def bind_cpu_collectives(ip: str) -> None:
     """Makes collectives between CPU processes use one of this host's IP addresses.
 
-    They run on the library gloo, which by default uses the address that the hostname
-    resolves to. Call this after `jax.distributed.initialize` and before the first use
-    of a device.
+    They run on the library gloo. By default, it uses the address that the hostname
+    resolves to, which other hosts may be unable to reach. Call this after
+    `jax.distributed.initialize` and before the first use of a device.
     """
     from jax._src import xla_bridge
     from jax._src.lib import _jax  # type: ignore[attr-defined]
@@ -104,10 +104,10 @@ def copy_within_process(
 ) -> jax.Array:
     """Copies this process's shards of `array` to other devices of the same process.
 
-    `devices` are those devices, and `sharding` is over a mesh of the same shape as the
-    array's. Given the whole array, `jax.device_put` would treat the copy as a transfer
-    between processes. Given one shard at a time, it would spend several times as long
-    in Python as the copy takes.
+    `devices` are the destinations, and `sharding` is over a mesh of the same shape as
+    the array's. The public `jax.device_put` does not suit this job. Given the whole
+    array, it would treat the copy as a transfer between processes. Given one shard at a
+    time, it would spend several times as long in Python as the copy takes.
     """
     from jax._src.interpreters import pxla
 

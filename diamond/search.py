@@ -56,8 +56,9 @@ def sweep(
     calls have used too.
 
     `parts` are the keyword arguments `model`, `loss`, `optimizer`, `metrics` and
-    `forward`, as for `run`. A continued search does not check whether their code has
-    changed, so use a new `out` after changing it.
+    `forward`, as for `run`. A continued search does not notice if their code has
+    changed, and would rank old and new trials together. Use a new `out` after such a
+    change.
     """
     scheme, parts["model"] = api._name_model(scheme, parts.get("model"))
     api._issue_warnings(verify_scheme(scheme))

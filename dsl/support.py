@@ -48,9 +48,10 @@ class Need(Enum):
 class Cell(NamedTuple):
     """Whether one feature works with one runner, why not, and what to do instead.
 
-    The verdict "warns" means that the feature works in part, "not yet" that it is not
-    built, and "never" that it has no meaning for that runner. In `reason`, `{model}`
-    stands for the model's name.
+    The verdict "warns" means that the feature works in part, so the run goes ahead with
+    a warning. The run is refused for "not yet", a feature that is not built, and for
+    "never", one that has no meaning for that runner. In `reason`, `{model}` stands for
+    the model's name.
     """
 
     verdict: Literal["works", "warns", "not yet", "never"]

@@ -38,9 +38,10 @@ def compile_with_direct_gathers(
         num_bytes: int, names: tuple[str, ...]
     ) -> Callable[..., jax.Array] | None:
         axis = by_names.get(names)
-        # Only a gather over a single axis, inside a `shard_map` over all axes, is
-        # replaced. Elsewhere XLA partitions the operand further, so `num_bytes` is not
-        # what a device sends.
+        # A gather is replaced only if it runs over a single axis, and inside a
+        # `shard_map` over all axes, where shapes are those of one device. Elsewhere XLA
+        # may split the operand further. `num_bytes` would then not be what a device
+        # sends, and could not tell whether the gather is small.
         if axis is None or get_manual_device_kind() is None:
             return None
         is_direct = is_gathered_directly(num_bytes, axis)
@@ -54,6 +55,6 @@ def _gather(x: jax.Array, axis: MeshAxis, dim: int, is_tiled: bool) -> jax.Array
     with jax.named_scope(DIRECT_GATHER):
         copies = jnp.concatenate([x] * axis.size, dim)
         gathered = jax.lax.all_to_all(copies, axis.name, dim, dim, tiled=True)
-    # Without the barrier, XLA could fuse the gathered rows into a later sum over them,
-    # which would round differently.
+    # Without the barrier, XLA could fuse the gathered rows into a later sum over them.
+    # That sum would then round differently than it does after a real all-gather.
     return jnp.asarray(jax.lax.optimization_barrier(gathered))

@@ -1,9 +1,10 @@
 """Updates a replica layer by layer, when its optimizer state lives in host memory.
 
 A replica that runs in a process of its own has its update cut into *segments* at the
-points where it communicates (`split_jaxpr.py`). Under `offload = optimizer`, each
-segment is cut again into *turns*: programs that run one after another, each with only
-one layer's optimizer state on the device (`offload/turns.py`).
+points where it communicates (`split_jaxpr.py`). The setting `offload = optimizer` keeps
+the optimizer state in host memory. Each segment is then cut again into *turns*:
+programs that run one after another, each with only one layer's optimizer state on the
+device (`offload/turns.py`).
 
 A value belongs to a layer if it derives from that layer's optimizer state and from no
 other layer's. Such a value is computed in the layer's turn, and waits in host memory if

@@ -4,7 +4,8 @@ The blocks are the model's repeated layers. Under `offload = parameters`, they a
 brought to the device one at a time, so the loss is needed as three separate functions:
 the part before the blocks, one block, and the part after them. The model's code offers
 no such cuts. So the function is traced with a single block, whose input and output are
-marked, and the trace is opened at the marks.
+marked. The trace is then cut at the marks: the value that reaches a mark becomes a
+result, and the code after the mark reads a new argument instead.
 """
 
 from collections.abc import Callable
@@ -67,8 +68,9 @@ class Sections:
     def check(self, batch: Any) -> None:
         """Raises `ValueError` unless running the sections in turn computes `function`.
 
-        That fails if code outside the blocks reads their parameters, or if the last
-        block's output is fed into the blocks again.
+        The sections would compute something else if code outside the blocks read the
+        blocks' parameters, or if the last block's output were fed into the blocks
+        again.
         """
         x = jax.eval_shape(self.embed, {}, None, batch)
 
@@ -91,8 +93,10 @@ class Sections:
 
         def mark(x: jax.Array, name: str) -> Any:
             marks.append(name)
-            # Under a `vmap` over examples, a reshape moves their dim to the front. The
-            # reshape thus gives the marked input and output the same layout.
+            # Under a `vmap` over examples, the examples' dim may lie anywhere in an
+            # array, but a reshape moves it to the front. The marked input and output
+            # thus get the same layout, so one block's output can be the next one's
+            # input.
             return checkpoint_name(x.reshape(*x.shape, 1), name).reshape(x.shape)
 
         def replace(block: Any, x: Tree) -> Tree:

@@ -1,9 +1,10 @@
 """Chooses how a step is compiled and run, by where its state lives between steps.
 
 The state normally stays on the devices. With `offload`, the optimizer's state, or the
-parameters too, stay in host memory. Embedding tables that are sharded by rows need
-their own handling, on the devices or on the host. Each case has its own class of
-`Executables`, which holds the compiled programs of a step.
+parameters too, stay in host memory. An embedding table that is sharded by rows is a
+further case, since a step must read and write some of its rows without copying the
+whole table. Such a table lives on the devices or on the host. Each case has its own
+class of `Executables`, which holds the compiled programs of a step.
 """
 
 from diamond.compiler.plan import Plan
@@ -15,8 +16,8 @@ from diamond.compiler.program.row_executables import HostRowExecutables, RowExec
 def choose_executables(plan: Plan) -> type[Executables]:
     """Returns the class that compiles and runs a plan's steps.
 
-    The result does not cover a plan whose delayed exchanges overlap with its steps on
-    extra CPU devices. The caller chooses another class for such a plan.
+    One case is left to the caller. If exchanges are to run in the background while
+    later steps compute, it uses `OverlappedExecutables` and does not call this.
     """
     if plan.offload != "none":
         is_streamed = plan.offload == "parameters"

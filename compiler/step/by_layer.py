@@ -21,9 +21,9 @@ from diamond.dsl.legality.layers import get_layer_name
 def name_layers(plan: Plan) -> list[str]:
     """Returns the name of each tensor's layer, or an empty list without `offload`."""
     tensors = plan.tensors if plan.offload != "none" else ()
-    # A pipeline stage stacks its blocks in one array for each kind of weight. Such an
-    # array is copied between host and device as a whole, and so counts as a layer of
-    # its own.
+    # In a pipeline, a device holds several of the model's repeated blocks, and stacks
+    # the same weight of all of them in one array. Such an array is copied between host
+    # and device as a whole, and so counts as a layer of its own.
     return [t.path if t.is_stacked else get_layer_name(t.path) for t in tensors]
 
 
@@ -42,8 +42,9 @@ def mix_by_layer(mixer: Mixer, plan: Plan, indices: Sequence[int]) -> Mixer:
     layers = list(map(name_layers(plan).__getitem__, indices))
 
     def split(values: Leaves) -> Iterator[tuple[str, Leaves]]:
-        # Other layers' arrays become None instead of being removed. Each array thus
-        # keeps its position in the list, which seeds its random numbers in a codec.
+        # Other layers' arrays become None instead of being removed, so each array keeps
+        # its position in the list. A codec seeds an array's random numbers with that
+        # position, and thus draws the same ones as without the wrapper.
         for name in dict.fromkeys(layers):
             yield name, [x if layers[i] == name else None for i, x in enumerate(values)]
 

@@ -28,7 +28,7 @@ def is_site_data(source: Source) -> bool:
 
 
 def read_site_data(source: Source) -> SiteData:
-    """Returns a file's description, or raises a `SchemeError` with all its errors.
+    """Returns a file's `site` block, or raises a `SchemeError` with all its errors.
 
     Example:
         >>> read_site_data(Source("a", 'site { files = "export.csv" }')).files
@@ -73,9 +73,10 @@ def _find_problems(
         yield f"{name} has both codes and a unit", "give the numbers in `codes`"
     if not (column.factor and column.divisor):
         yield f"the `factor` or `divisor` of {name} is 0", "give the ratio of the units"
-    # With `others = keep`, values that `codes` does not list stay as they are. So the
-    # column stays text, and is later parsed with the file's decimal mark. In a file
-    # with decimal commas, a code's new value 1.125 would then be read as 1125.
+    # With `others = keep`, values that `codes` does not list stay as they are. The
+    # translated values are mixed with those, so the whole column stays text, and is
+    # later parsed with the file's decimal mark. If `codes` gave the value 1.125 in a
+    # file with decimal commas, that would be read as 1125.
     numbers = (code.name for code in column.codes if isinstance(code.name, float))
     if column.others == "keep" and any(number % 1 for number in numbers):
         advice = "quote it, with the decimal mark of the file"

@@ -1,9 +1,10 @@
 """Legality rules for the settings that choose a table's rows, inputs and levels.
 
-Together these settings define a study's *cohort*. For example, `where` filters the
-rows, and `levels` orders the values of a category. Several of them work only with
-models that *learn by sums*, such as regressions, which are fitted from sums over all
-rows and not by gradient descent.
+Together these settings define the *cohort*, the part of a table that is analyzed. For
+example, `where` filters the rows, and `levels` orders the distinct values of a
+categorical column. Several of the settings work only with models that *learn by sums*,
+such as regressions, which are fitted from sums over all rows and not by gradient
+descent.
 """
 
 import datetime
@@ -23,7 +24,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:
     """Checks the cohort's settings, alone and against the model and a table's `key`.
 
-    A `key` joins the columns that different parties hold about the same rows.
+    `key` names the column of IDs by which several parties match their rows, if each
+    party holds different columns of the table.
     """
     table, entry = scheme.data, find_model_entry(scheme.model)
     if not isinstance(table, Table):

@@ -2,8 +2,11 @@
 
 The guarantee holds only if an example affects the run through nothing but its clipped
 gradient, to which noise is added. These rules reject each setting that opens another
-way. The module also counts the devices whose gradients are summed without compression
-or delay, since each of those need add only a share of the noise.
+way.
+
+The module also counts the devices whose gradients are summed without compression or
+delay. Only their sum is ever used, and their noise adds up in it, so each of them needs
+to add only a share of the noise.
 """
 
 import math
@@ -148,8 +151,9 @@ def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:
     """Returns how many devices sum their gradients before anything else reads them.
 
     These devices can divide the noise among themselves, since only their sum is used.
-    The group ends at an axis with a codec or a delay, or at the boundary of a site.
-    There a single member's part is seen by itself, so it needs the full noise.
+    The group grows from the innermost mesh axis outwards. It ends before an axis with a
+    codec or a delay, or one that connects sites. Along such an axis, what one member
+    sends is seen by itself, so it must already carry the full noise.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Int8, Replicas

@@ -12,10 +12,14 @@ from diamond.dsl.vocabulary.scheme import Scheme
 def check_inference(scheme: Scheme) -> Iterator[Finding]:
     """Rejects conflicting options of a regression, and clusters that span sites.
 
-    At most one of three options may be set: the ridge penalty `l2`, Firth's bias
-    correction `firth`, and standard `errors` other than the classical ones. Clustered
-    standard errors treat the rows with the same value in the table's `group` column as
-    one cluster, and need all of those rows at one site.
+    At most one of three options may be set, since their combinations are not built: the
+    ridge penalty `l2`, `firth`, which corrects the coefficients' bias in small samples,
+    and a choice of `errors`, the way to compute standard errors, other than
+    `classical`.
+
+    With `errors = clustered`, the rows with the same value in the table's `group`
+    column form a *cluster*, such as the visits of one patient, and may be correlated.
+    All rows of a cluster must be at one site.
     """
     model, data = scheme.model, scheme.data
     # A user's own model may use the same names for other settings, so it is not

@@ -1,8 +1,9 @@
 """Legality rules for survival analysis and for descriptive statistics.
 
-They cover the models `cox`, `kaplan_meier` and `describe`. A regression's setting
-`also` lists further models to compute from the same rows, and the rules apply to those
-too.
+They cover the models `cox` (a regression of the time until an event), `kaplan_meier`
+(curves of the share that has had no event yet) and `describe` (counts and means). A
+regression's setting `also` lists further models to compute from the same rows, and the
+rules apply to those too.
 """
 
 from collections.abc import Iterator
@@ -13,8 +14,8 @@ from diamond.dsl.vocabulary.queries.regime import find_model_entry
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Describe, KaplanMeier, get_also
 
-# A survival curve is computed at no more than this many points in time, which is enough
-# for one a day over 50 years.
+# A survival curve with more than this many points in time is refused. The limit is
+# enough for one a day over 50 years.
 MAX_TIMES = 20_000
 
 

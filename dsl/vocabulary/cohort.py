@@ -25,9 +25,12 @@ class Within(Term):
     """Keeps the rows whose number or date, such as "2024-03-31", is in a range.
 
     `within` takes numbers or dates, and includes both ends. A date as `maximum`
-    includes its whole day, and times with a zone are read in UTC. A missing value in
-    the column is an error, unless the table has `missing = drop` or `missing = mean`.
-    Either one leaves the row out as incomplete.
+    includes its whole day, and times with a zone are read in UTC.
+
+    A missing value in the column is an error, unless the table has `missing = drop` or
+    `missing = mean`. Either one leaves the row out as incomplete, since nobody can tell
+    whether it is in the range. `missing = mean` fills in gaps only afterwards, in the
+    rows that were kept.
     """
 
     column: str = _column_arg()
@@ -52,11 +55,16 @@ class Among(Term):
 
 @record
 class Order(Term):
-    """Orders the values of a category or of the target. The first is the reference.
+    """Orders the values of a categorical column, or the classes of the target.
 
-    A regression compares each other value with the reference. If a table's `levels` has
-    no `order` for a column, the models `kmeans`, `components` and `factors`, and your
-    own models that learn by sums, sort its values as text.
+    The first value is the *reference*, with which a regression compares each other one.
+    Values that are not listed follow in the default order: first those for which the
+    file declares an order, then numbers by their value, then names alphabetically.
+
+    The models `kmeans`, `components` (principal components) and `factors` (matrix
+    factorization), and your own models that learn by sums, have no reference. They sort
+    all values as text, so that 10 comes before 2, unless the table sets `levels` or
+    `event_class`.
     """
 
     column: str = _column_arg()

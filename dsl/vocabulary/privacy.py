@@ -22,12 +22,13 @@ class Private(Term):
     sampled rows unprotected. So Diamond calibrates the noise for a `delta` of at most a
     tenth of that probability.
 
-    Every sample spends privacy, including that of a step which is repeated after a
-    crash. The noise is therefore calibrated for 5% more steps than the run has, and at
-    least 5 more. To keep repeats few, training pauses while a checkpoint is written, so
-    that a crash loses only the steps since that checkpoint. Samples are also drawn
-    ahead while the step is being compiled, so a stop signal waits for the compilation
-    instead of wasting them.
+    Every sample that is drawn counts against `epsilon`, including that of a step which
+    is repeated after a crash. The noise is therefore calibrated for 5% more steps than
+    the run has, and at least 5 more. To keep repeats few, training pauses while a
+    checkpoint is written, so that a crash loses only the steps since that checkpoint.
+    The first samples are drawn while the step is still being compiled, and count even
+    if they are never used. So after a stop signal, the run finishes compiling instead
+    of exiting at once.
 
     An example's loss is that of a batch of this example alone. If your loss returns a
     `diamond.Mean`, which is a sum and the count to divide it by, only the sum is used.

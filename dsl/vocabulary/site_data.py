@@ -35,7 +35,10 @@ class SiteCode(Term):
 
 @record
 class SiteColumn(Term):
-    """One column of the study. A number x becomes (x + shift) * factor / divisor.
+    """Says how a site's table gives one column of the shared scheme, the *study*.
+
+    To convert units, a number x in the site's file becomes (x + shift) * factor /
+    divisor.
 
     `missing_values` are compared with the values in the file, before any conversion.
 
@@ -45,11 +48,13 @@ class SiteColumn(Term):
     store a column as numbers with a label for each. For such a column, list either the
     numbers or the labels.
 
-    A file of Stata or SPSS can declare an order of a column's values. With `codes`,
-    that order is ignored, which may change the reference level, the value with which a
-    regression compares the others. A policy's `rows` is the fewest rows that a category
-    may have. If several of the site's values become one, their rows count together
-    towards it.
+    A file of Stata or SPSS can declare an order of a column's values. A regression
+    compares the other values with the first in that order. With `codes`, the declared
+    order is ignored, so another value may come first.
+
+    A policy's `rows` sets how many rows must have a value of a categorical column
+    before the site may use it. If `codes` translates several of the site's values to
+    the same one, their rows count together towards that minimum.
     """
 
     name: str = arg("the study's name", allows_bare_name=True)

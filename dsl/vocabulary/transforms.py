@@ -41,7 +41,11 @@ class Powers(Term):
 
 @record
 class Bands(Term):
-    """Replaces a column by a category of ranges, each including its lower edge."""
+    """Replaces a numeric column by a categorical one that tells each value's range.
+
+    A range, or *band*, includes its lower edge. So `edges = [50, 65]` gives three
+    bands: below 50, from 50 to below 65, and from 65 on.
+    """
 
     column: str = _column_arg()
     edges: tuple[float, ...] = arg("where each band but the lowest begins, rising")
@@ -63,9 +67,10 @@ class Spline(Term):
 class Interaction(Term):
     """Adds the products of columns as further inputs.
 
-    A category contributes an indicator for each of its values except the reference. An
-    interaction of three columns adds only the products of all three. To get R's
-    `a * b * c`, also list the three pairs as interactions.
+    A categorical column enters as one column of 0 and 1 for each of its values except
+    the first, the reference. An interaction of three columns adds only the products of
+    all three. To get the products of each two as well, as the formula `a * b * c` does
+    in R, also list the three pairs as interactions.
     """
 
     columns: tuple[str, ...] = arg(

@@ -1,8 +1,9 @@
 """Opens a scheme's data, including federated data that is spread over processes.
 
 Data can be distributed in two ways. With a `partition`, each *site*, an index along the
-outermost replica axis, has different examples. With a table `key`, each *party* has
-different columns of the same examples.
+outermost replica axis, has different examples. Alternatively, each *party* has
+different columns of the same table. The table's setting `key` then names the column of
+IDs by which the parties' rows are matched.
 
 If sites have separate files, a process opens only the files of the sites that it hosts.
 Processes then exchange metadata such as counts, shapes and digests, but no examples.
@@ -85,7 +86,8 @@ def open_scheme_data(
             process.
         rules: How the release under which the run began read its data. A resumed run
             must keep reading it that way (`data/old_formats.py`).
-        descriptions: The sites' own descriptions of their tables, if they have any.
+        descriptions: Gives a site's own file names, column names, codes and units, for
+            a table that differs from what the scheme expects (`--site-data`).
 
     Raises:
         DataError: If the data is missing or invalid, or a policy forbids its use.
@@ -127,8 +129,8 @@ def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
             CrossEntropy() if has_classes(scheme.model, config) else MeanSquaredError()
         )
         train = replace(train, loss=loss)
-    # The batch size does not matter if a step reads all rows. One row for each site is
-    # the smallest, so it fits any data that has rows.
+    # Readers refuse a batch that is larger than the data. If a step reads all rows, the
+    # batch size is otherwise unused, so it is set to one row for each site.
     if regime.step_reads_all_rows:
         config = replace(config, batch=count_sites(scheme))
     return replace(scheme, data=config, train=train)
@@ -141,7 +143,9 @@ def open_present_sites(
 
     Returns:
         A dataset in which the first available site substitutes for the absent ones,
-        which suffices for planning. None if all sites or no sites are absent.
+        which suffices for planning. The result is None if no site is absent, since no
+        substitute is needed, and if all are, since there is none. The caller then opens
+        the data in the usual way, which reports any missing files.
 
     Raises:
         DataError: If the data is invalid, a policy forbids its use, or a party's files
@@ -228,8 +232,9 @@ class _Opener:
 
         def scan_sites() -> list[Any]:
             # A *scan* is the summary of a site's data that the others need in order to
-            # encode theirs alike. The files are read inside the function that is
-            # gathered, so that a failure to read them is raised on every process.
+            # encode theirs alike, such as its classes. `gather` runs this function on
+            # every process, and raises on all if it fails on one. The files are read in
+            # here so that no process waits for another that could not read them.
             for site in sites:
                 site_config = self._make_site_config(site)
                 with self._name_site_in_errors(site):
@@ -287,7 +292,11 @@ class _Opener:
 
     @contextlib.contextmanager
     def _name_site_in_errors(self, site: int) -> Iterator[None]:
-        """Adds the site's index, and its own column names, to a `DataError`."""
+        """Adds the site's index to a `DataError`.
+
+        The error names columns as the scheme does. If the site's files call a column
+        something else, that name is added too.
+        """
         try:
             yield
         except DataError as error:

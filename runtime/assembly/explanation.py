@@ -74,8 +74,9 @@ def list_disclosures(session: Session) -> list[str]:
         return []
     from diamond.runtime.policy.disclosure import describe_metrics, describe_statistics
 
-    # Sites with masked sums connect to a coordinator and share no run directory, so the
-    # list omits what that directory would reveal.
+    # The usual list includes what processes learn by sharing a run directory. Masked
+    # sums are for sites that connect to a coordinator and share no directory, so their
+    # list is shorter.
     if is_masked(scheme):
         statistics = describe_statistics(scheme, session.data, has_digests=False)
         return [*statistics, "any losses, and the sums of its metrics (masked)"]

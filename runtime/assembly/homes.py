@@ -27,7 +27,8 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
     """
     location = parse_url(name)
     # A local path may itself be the copy of a bucket, since a launcher passes that path
-    # to the processes that it starts. Such a path needs the setup below too.
+    # to the processes that it starts. For such a path too, `set_home_of_copies` must be
+    # called below, so that the copy is not treated as an ordinary directory.
     if location is None and not is_copy(to_local_path(name)):
         return to_local_path(name)
     from diamond.runtime.buckets.homes import BucketCopy, find_copy
@@ -60,8 +61,9 @@ def open_root(
     Raises:
         SetupError: If the bucket cannot be read, or the files exceed the cache.
     """
-    # `to_run_path` is called for a URL too, because it enables local copies of runs in
-    # buckets. The scheme needs those if its `pretrained` setting names such a run.
+    # The result of `to_run_path` is unused for a URL, but the call also sets up the
+    # support for runs in buckets. That is needed if the scheme's `pretrained` setting
+    # takes its weights from such a run.
     path = to_run_path(name)
     if (location := parse_url(name)) is None:
         return path

@@ -75,7 +75,11 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
 
 
 def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any]:
-    """Returns what `inputs.json` keeps of the data."""
+    """Returns what `inputs.json` keeps of the data.
+
+    That is how examples are prepared for the model, how many rows were left out or
+    used, and a marker if the table was read by the rules of an earlier release.
+    """
     inputs = dict(data.fingerprint.preprocessing)
     if flow := data.fingerprint.flow:
         inputs[FLOW] = flow
@@ -155,9 +159,10 @@ def load_data(
                 f"{count_sites(scheme)}: match the outermost axis with `replicas`"
             )
         # The user has divided the data among sites in Python, so the scheme was checked
-        # without a `partition`. Some settings forbid one, such as `redundancy = coded`,
-        # under which several replicas must read the same examples. So the scheme is
-        # checked again, with a made-up `data` block that has a partition.
+        # without a `partition`. Some settings conflict with sites that have different
+        # data. For example, `redundancy = coded` has several replicas compute the same
+        # examples, so that a slow one can be left out. To find such conflicts, the
+        # scheme is checked again, with a made-up `data` block that has a partition.
         term: Any = make_term(lambda: data, PluginData)
         verify_scheme(replace(scheme, data=term(partition=Even())))
     return flat, template

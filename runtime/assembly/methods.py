@@ -93,7 +93,8 @@ def open_batches(
 def record_promise(scheme: Scheme, run: RunDirectory) -> None:
     """Records the scheme's privacy guarantee in the run directory of a coordinator.
 
-    A site records it when it draws samples, but a coordinator has no data to draw from.
+    A site records the guarantee when it starts to draw its secret samples. A
+    coordinator has no data and draws none, so it calls this instead.
 
     Raises:
         SetupError: If the directory belongs to a private run that has drawn samples.

@@ -81,8 +81,9 @@ def build_task(
         examples: The batches that the task will get.
         options: The directory from which pretrained weights are read, and the rules of
             the release that began the run.
-        has_own_data: Whether the batches are those of `diamond.dataset`, whose images
-            need not have their channels last.
+        has_own_data: Whether the user has made the data with `diamond.dataset`.
+            Diamond's own readers give images with their channels last, but the user's
+            may have any layout.
 
     Raises:
         ValueError: If the model, data, loss and optimizer are incompatible.

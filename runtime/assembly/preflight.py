@@ -35,7 +35,8 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 # If a Python function makes the batches, this many are read in advance. That reveals
 # batches of varying shapes, as when each is padded to its own longest example.
 NUM_TRIED_BATCHES = 3
-# A warning is given if the loss ignores every target in this many first batches.
+# A loss can skip targets with a given value (`ignore`), such as padding. A warning is
+# given if it would skip every target in this many first batches.
 MAX_IGNORED_BATCHES = 100
 # Diamond reports these metrics itself, so it knows which direction is better.
 _KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
@@ -52,12 +53,13 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
             has made-up examples.
         note: Receives the warnings.
         num_shards: The number of parts into which a batch is cut, if each replica
-            evaluates its part alone.
+            evaluates its part alone. The evaluation is then checked at the size of one
+            part.
 
     Raises:
         InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
         DataError: If the first batches differ in shape, or the loss ignores every
-        held-out target.
+            held-out target.
     """
     train, data, task = session.scheme.train, session.data, session.task
     populations = [each for _, each in iter_strategies(session.scheme, Population)]
@@ -130,8 +132,9 @@ def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -
 
 def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     """Evaluates the initial model, which runs the user's metrics on real outputs."""
-    # Evaluating a population picks its best member, which fails if every member's
-    # metric is NaN. That can happen before training, so it is no error here.
+    # A population trains several models side by side, and its evaluation picks the best
+    # of them. That fails if the metric is NaN for all, which can happen before training
+    # and so is no error here.
     with contextlib.suppress(NonFiniteError):
         engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
 
@@ -188,9 +191,10 @@ def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
 
 
 def describe_directions(train: Train) -> Iterator[str]:
-    """Yields a note for each metric of the user's that is taken as higher-is-better.
+    """Yields a note for each metric of the user's for which higher counts as better.
 
-    Unless `keep` or `stop` says with `better` which direction is good, that is guessed
+    `keep` selects the best checkpoint by a metric, and `stop` ends training early by
+    one. Unless their argument `better` says which direction is good, that is guessed
     from the metric's name. The note lets the user see a wrong guess.
     """
     for rule in (train.keep, train.stop):

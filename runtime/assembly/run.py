@@ -2,7 +2,8 @@
 
 A session holds a scheme (the user's training configuration) with its data and model.
 `run_session` locks the run directory, builds the engine and calls the training loop. If
-the scheme distills an ensemble, a second run then trains the student.
+the scheme distills an ensemble, a second run then trains a single model, the *student*,
+to imitate the ensemble's predictions.
 """
 
 from collections.abc import Callable, Mapping
@@ -91,9 +92,9 @@ def run_session(
     if may_resize:
         check_partition(scheme)
     if peers.num_processes > 1:
-        # All processes must build the program together, so it is built here. Otherwise,
-        # only the processes with a policy would build it in the check below, and the
-        # others would not take part.
+        # All processes must build the program together, and reading this property
+        # builds it. Otherwise, the policy check below would build it only on the
+        # processes that have a policy, and those would wait for the others in vain.
         _ = session.program
     policies, limits, min_loss_steps = policies or {}, list[Any](), 1
     with fail_together(peers):
@@ -104,15 +105,15 @@ def run_session(
                 session, ledger_dir or out, policies
             )
         # A policy counts the bytes that the exchange plan lists, so the compiled
-        # program is checked to send no more than that. A run that adapts its period is
-        # checked too, so that the program is verified for every period that it may
-        # choose.
+        # program is checked to send no more than that. The check is also made if the
+        # run changes the number of steps between exchanges as it trains, so that the
+        # program is verified for every period that it may choose.
         if session.engine == "mesh" and (policies or find_adaptive_period(scheme)):
             with progress.show_activity("compiling"):
                 session.certify()
     # The model is evaluated before the first step only if it is pretrained, since
-    # random weights score at chance. Under a policy it is not, since the evaluation
-    # would send data that the policy has not counted.
+    # random weights score at chance. That evaluation is skipped if any process has a
+    # policy, since it would send data that the policy has not counted.
     shows_start = session.task.load_weights is not None and pauses is None
     if shows_start:
         wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
@@ -126,8 +127,8 @@ def run_session(
         counts_epochs=session.counts_epochs,
         profiles=profile,
         shows_start=shows_start,
-        # A run under a policy never pauses. A pause saves the model, which sends bytes
-        # that the policy has not counted.
+        # A run under a policy ignores `pauses`. A pause saves an extra checkpoint,
+        # which sends bytes that the policy has not counted.
         pauses=None if policies else pauses,
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)

@@ -76,8 +76,8 @@ def open_session(
     Args:
         scheme: A scheme that has passed the static checks.
         root: Directory against which paths in the scheme are resolved.
-        engine: `"mesh"` to set up all devices of the mesh. `"reference"` needs only one
-            device, as does None, for a session that is only planned.
+        engine: `"mesh"` sets up all devices of the mesh, and `"reference"` only one.
+            None also sets up one, for a session that is planned but never trained.
         num_devices: Mesh size that the caller expects, or None to accept any.
         force_virtual: Whether to force virtual CPU devices, to compile without running.
         peers: The connected process group.
@@ -90,7 +90,8 @@ def open_session(
         run_dir: The run directory. If an earlier release began a run in it, the data is
             read as that release read it.
         policies: Limits on the local sites' data, besides the scheme's own.
-        descriptions: The sites' own descriptions of their tables, if they have any.
+        descriptions: Gives a site's own file names, column names, codes and units, for
+            a table that differs from what the scheme expects (`--site-data`).
         rules: The rules by which an earlier release read data. If given, they replace
             those that `run_dir` implies.
 
@@ -140,8 +141,8 @@ def open_session(
         if not regime.is_on_host:
             placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 
-    # Creating an array fixes JAX's devices, so they are set up before the model is
-    # built.
+    # JAX's devices cannot be changed once an array exists, so they are set up before
+    # the model is built.
     prepare_devices = functools.partial(
         devices.prepare_devices,
         count_mesh_devices(scheme) if engine == "mesh" else 1,

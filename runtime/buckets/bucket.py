@@ -25,14 +25,15 @@ from diamond.runtime.storage.bucket_paths import PIECE_BYTES, is_plain_name
 from diamond.runtime.system.background import map_in_background
 
 NUM_THREADS = 8
-# This is the time limit of a request with little data.
+# A request with little data times out after this many seconds.
 QUICK_SECONDS = 20
-# Time limits assume this rate, which a link of 1 Mbit/s carries besides headers.
+# Larger requests get a time limit that assumes this rate, which is what a link of 1
+# Mbit/s carries besides headers.
 SLOW_BYTES_PER_SECOND = 110_000
 # After timeouts, a request's time limit grows by at most this factor.
 MAX_SLOWDOWN = 16
 LOOKUP_SECONDS = 5.0  # Two searches for new credentials are at least this far apart.
-MAX_DELETIONS = 1000  # S3 takes so many names in one request.
+MAX_DELETIONS = 1000  # S3 deletes at most this many objects in one request.
 # S3 identifies an object's version by the field `e_tag`, and Google by `version`.
 Version = dict[str, str | None]
 T = TypeVar("T")
@@ -169,9 +170,9 @@ class Bucket:
             except Exception as error:  # obstore raises built-in errors and its own.
                 failure = explain_error(error, f"{self.url} cannot be {verb}")
             else:
-                # A large request has beaten the assumed rate, so the link is fast
-                # again. The time limits are reset, so that a dead connection is noticed
-                # sooner.
+                # A large request has been faster than `SLOW_BYTES_PER_SECOND`. Time
+                # limits that earlier timeouts have lengthened are therefore reset, so
+                # that a dead connection is noticed sooner.
                 if (time.monotonic() - started) * SLOW_BYTES_PER_SECOND < size - 2**16:
                     self._slowdown = 1
                 return result
@@ -180,10 +181,11 @@ class Bucket:
                 # so the request is repeated with a longer time limit.
                 self._slowdown = 4 * slowdown
             elif type(failure) is StoreError and may_look_up:
-                # A login tool may have replaced the credentials, which a client reads
-                # only once, so the clients are made anew. That is done after any
-                # refusal, since the answer to a HEAD request does not say why it
-                # failed.
+                # The credentials may have expired, and a login tool may have written
+                # new ones. A client reads them only once, so the clients are made anew
+                # and the request is repeated once. That is done after any refusal,
+                # since the answer to a HEAD request has no body to say whether the
+                # credentials were the cause.
                 may_look_up = False
                 if time.monotonic() >= self._next_lookup:
                     self._next_lookup = time.monotonic() + LOOKUP_SECONDS

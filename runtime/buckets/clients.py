@@ -105,9 +105,11 @@ def _raise_if_login_is_away(error: Exception) -> None:
 def _ask_host_for_role(session: Any) -> Any:
     """Asks the host's metadata service again, and returns its credentials or None.
 
-    A machine in Amazon's cloud gets credentials from that service if it has an IAM
-    role. botocore finds none both if there is no role and if the service is slow. Only
-    a slow service is worth a restart, so only that raises `UnavailableError`.
+    A machine in Amazon's cloud gets credentials from that service if it has been given
+    an IAM role, a set of permissions. botocore reports no credentials both if there is
+    no role and if the service is slow. This function tells the two apart. A missing
+    role gives None. A slow service raises `UnavailableError`, which tells a scheduler
+    that restarting the run may help.
     """
     import botocore.session
     import botocore.utils
@@ -169,8 +171,9 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
             "access_key_id": keys.access_key,
             "secret_access_key": keys.secret_key,
             "token": keys.token,
-            # botocore renews temporary keys ten minutes before they expire, so these
-            # are valid for at least nine. obstore asks again after that.
+            # botocore renews temporary keys ten minutes before they expire, so the keys
+            # that it returns are valid for at least nine more minutes. obstore calls
+            # this function again after that time.
             "expires_at": datetime.now(UTC) + timedelta(minutes=9),
         }
 

@@ -1,8 +1,10 @@
 """Copies the files that a scheme names from a bucket to a cache of limited size.
 
 The *scheme*, which declares a run, names its data and weights by relative paths. The
-command line gives the bucket's URL as their *root*, so a scheme itself can name no
-address. When the cache is full, files that no running process needs are deleted.
+command line gives the *root*, the URL of the bucket's folder from which those paths
+start. A scheme itself can thus never make Diamond contact an address. Each root has a
+folder in the cache. When the cache is full, files that no running process needs are
+deleted.
 """
 
 import contextlib
@@ -30,8 +32,9 @@ from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.system.background import map_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
-# Readers of data keep converted files in this folder of a root (`data/paths.py`). Those
-# are not in the bucket, but must not be deleted as outdated.
+# Readers of data cache their results, such as tokenized text, in this folder of a root
+# (`data/paths.py`). A local file that the bucket lacks is normally deleted as outdated,
+# but the files in this folder are exempt.
 _CONVERTED = ".diamond/"
 # These are the roots that this process uses. Each has a shared `flock` until the
 # process ends, which keeps other processes from deleting its files.

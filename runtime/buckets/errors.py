@@ -54,9 +54,10 @@ _NO_TOKEN = (
     "`gcloud auth application-default login`"
 )
 _NO_ANSWER = "the store does not answer; check the network and the endpoint"
-# An error's code has one of two forms. It is normally in the XML of the answer. S3's
-# `DeleteObjects` succeeds as a request, and then gives `(code: ...)` for each object
-# that it could not delete.
+# This pattern finds the store's name for an error, such as `NoSuchKey`, which is
+# normally in the XML of the answer. S3's request to delete several objects is an
+# exception. It succeeds as a whole, and the error's text then has `(code: ...)` for
+# each object that was not deleted.
 _CODE = r"(?:<Code>|\(code: )"
 _BUSY = (
     rf"status code: (5(?!01)|408|429)|{_CODE}(InternalError|SlowDown|ServiceUnavailable"

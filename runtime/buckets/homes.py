@@ -61,8 +61,8 @@ from diamond.runtime.storage.run_layout import (
 from diamond.runtime.system.background import map_in_background
 from diamond.runtime.system.notes import NoteFn
 
-# A process that supervises the run may write these files before the run has written
-# any, so a folder with only these may still become a run.
+# A new run refuses a folder that has files but is no run. These files are exempt, since
+# a process that supervises the run may write them before the run begins.
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}
 # These are the files at the top of a run. Any others there are the user's.
 _OWN_FILE = re.compile(
@@ -90,8 +90,9 @@ class BucketCopy(Disk):
 
     def refresh(self) -> None:
         """Makes the copy equal to the bucket, except for shards."""
-        # While this process or its parent trains the run, the copy is newer than the
-        # bucket and must not be overwritten.
+        # The copy's path names the process that owns it. If that is another one, such
+        # as the launcher of this process, or if this process is training the run, the
+        # copy may be newer than the bucket and must not be overwritten.
         if self._publisher or self._owner != unsent.name_owner(os.getpid()):
             return
         self._bucket = Bucket(self._location)  # The environment may have changed.
@@ -165,8 +166,9 @@ class BucketCopy(Disk):
         with wrap_os_errors(f"{find_copies()} cannot be written"):
             map_in_background(download, missing, NUM_THREADS)
         if not all((checkpoint / name).exists() for name in missing):
-            # A live run may have deleted this checkpoint. Refreshing removes its
-            # manifest from the copy too, so that it is not reported as corrupt.
+            # A live run may have deleted this checkpoint from the bucket. The copy
+            # would then have its manifest without its shards, which looks like
+            # corruption. Refreshing removes the manifest too.
             self.refresh()
 
     def list_shards(self, checkpoint: Path) -> list[str]:
@@ -177,8 +179,8 @@ class BucketCopy(Disk):
     @contextlib.contextmanager
     def hold(self, peers: Peers, note: NoteFn) -> Iterator[None]:
         """Takes the lease, and uploads the copy during the block and at its end."""
-        # A distilled student trains inside its teacher's run, which already has the
-        # lease.
+        # In distillation, the student model is trained in a folder inside the run of
+        # its teacher. That run already has the lease, and uploads both.
         if self._publisher:
             yield
             return
@@ -194,8 +196,8 @@ class BucketCopy(Disk):
             def start_from_bucket() -> Uploader:
                 with fail_together(peers), wrap_os_errors(unwritable):
                     self._mirror()
-                    # This fails if this host is configured for another store than
-                    # process 0 is, since the lease is not found there.
+                    # Process 0 has just taken the lease. If this host's settings lead
+                    # to another store, the lease is not found there, and this raises.
                     lease.confirm()
                     return Uploader(folder, self._fetched, self._bucket, lease, note)
 
@@ -249,8 +251,8 @@ class BucketCopy(Disk):
 
     def check_held(self) -> None:
         """Raises `LeaseLostError` if another run has taken over the bucket."""
-        # The loss is read from a file, since the publisher that notices it may be in a
-        # parent process.
+        # The upload thread notices a lost lease, but it may run in a parent process. It
+        # therefore leaves a file in the copy, which is read here.
         with contextlib.suppress(FileNotFoundError):
             raise LeaseLostError((self._folder / LOST_FILE).read_text())
 

@@ -91,9 +91,10 @@ class Lease:
         """Deletes objects, after confirming that this run still has the lease.
 
         obstore cannot make a deletion conditional on a version, so a process that
-        freezes after the confirmation could still delete after a takeover. Callers
-        therefore pass only names that they chose before this call, which leaves out
-        whatever a successor creates under a new name.
+        freezes after the confirmation could still delete after a takeover. The damage
+        is limited because `names` was chosen before the confirmation, while this run
+        still had the lease. Whatever a successor creates under a new name is thus safe,
+        but an object that it rewrites under one of `names` is not.
         """
         if names:
             self.confirm()
@@ -128,8 +129,9 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         bucket.write(RUN_LOCK, b"", lease.confirm())
 
     for _ in range(NUM_TRIES):
-        # A conflict does not say who has won, so the lease is read again. The conflict
-        # may even be with this very write, if its answer was lost and it was repeated.
+        # The write's outcome does not tell who has the lease, so the lease is read
+        # again. Even a refused write may have won: if the store's answer was lost, the
+        # repeated request conflicts with its own first attempt.
         version = _wait_until_free(bucket)
         _try_write(functools.partial(write, version))
         winner, later, _ = _read_lease(bucket)
@@ -141,7 +143,8 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         raise make_in_use_error(bucket.url, winner)
     renewal = run_in_background(renew)
     try:
-        # Some stores ignore conditions. Two writes that must fail reveal such a store.
+        # Some stores ignore conditions, and could not keep two runs apart. Two writes
+        # with false conditions test for that. If either succeeds, the store is refused.
         made_up: Version = {"e_tag": f'"{0:032}"', "version": "1"}
         for wrong_version in (None, made_up):
             if _try_write(functools.partial(write, wrong_version)):

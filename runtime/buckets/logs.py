@@ -18,9 +18,10 @@ from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 from diamond.runtime.storage.log_pieces import name_piece
 
 LOG = re.compile(r"(student-\d+/)?[^/]+\.jsonl")
-# A piece is merged with those after it once they are together this many times as long
-# as it is. A byte is thus sent again only when its piece grows ninefold, and no more
-# once the piece has reached the largest size, `PIECE_BYTES`.
+# Each upload adds a piece, so small pieces are merged to keep their number low. A piece
+# is merged with those after it once they are together this many times as long as it is.
+# Merging sends its bytes again, but only each time that the piece grows ninefold, and
+# never once it has the largest size, `PIECE_BYTES`.
 MERGE_RATIO = 8
 
 
@@ -80,8 +81,9 @@ class LogSender:
             # count as leftovers, to be deleted later, until all writes have succeeded.
             self._leftovers.update(map(self._name, self._pieces[len(kept) :] + new))
             self._pieces, self._inode = kept, status.st_ino
-            # Writing the first new piece links the others into the chain, so it is
-            # written last.
+            # A reader follows the chain from the start, and reaches the later new
+            # pieces only through the first. That one is written last, so that all
+            # appear at once.
             for piece in reversed(new):
                 file.seek(piece.start)
                 write(self._name(piece), file.read(piece.end - piece.start))

@@ -6,9 +6,10 @@ that are on the disks at that moment, so a store that is slow or unreachable mis
 checkpoints and then gets the latest. A round writes in this order:
 
 1. the logs and other files, so that no checkpoint is newer than the logs;
-2. for each checkpoint, newest first, every process's shards, and last the manifest;
+2. for each checkpoint, newest first, every process's *shards*, the files with its
+   arrays, and last the *manifest*, which lists the shards and marks it complete;
 3. the deletion of old checkpoints, manifest first;
-4. when the run ends, each log as a single object.
+4. when the run ends, the merging of each log's pieces into one object, if they fit.
 """
 
 import contextlib
@@ -51,13 +52,14 @@ PATIENCE_SECONDS = 600.0
 SILENT_SECONDS = 3.0
 # This file tells all processes that save to this copy to stop, and why.
 LOST_FILE = ".lease-lost"
-# Among the files outside checkpoints, only those of an imported model are deleted from
-# the bucket when the copy lacks them. Diamond deletes no others, so their absence would
-# be an accident.
+# A file outside the checkpoints normally stays in the bucket even if it vanishes from
+# the copy, since that would be an accident. The files of an imported model are the
+# exception: a run may remove those itself, so they are deleted from the bucket too.
 _REPLACEABLE = re.compile(r"(student-\d+/)?imported/.*")
 # These files have checksums of the training data.
 _CHECKSUMS = re.compile(r"(student-\d+/)?blocks/.*")
-SMALL_BYTES = 2**16  # Checksums up to this size go with every checkpoint.
+# Files of checksums up to this size are sent without delay (see `_send_files`).
+SMALL_BYTES = 2**16
 _FAILURES = (AwayError, StoreError, LeaseLostError)  # The gravest comes last.
 
 
@@ -300,9 +302,10 @@ class Publisher:
         # The copy may have been deleted since the round began.
         self._check_copy()
         changed = {name: x for name, x in stamps.items() if x != sent.get(name)}
-        # The checksums of a terabyte of data take 64 MiB, and change throughout their
-        # files. They are held back until as many bytes of checkpoints have been queued
-        # since they were last sent, so they at most double the traffic.
+        # A run records checksums of the data that it has read. For a terabyte of data
+        # they take 64 MiB, and any change means sending their files whole. They are
+        # held back until as many bytes of checkpoints have been queued since they were
+        # last sent, so they at most double the traffic.
         checksums = list(filter(_CHECKSUMS.fullmatch, changed))
         size = sum(changed[name][0] for name in checksums)
         if size > max(SMALL_BYTES, self._shard_bytes) and not is_closing:

@@ -1,9 +1,9 @@
 """Deletes unused local copies of runs, but never the only copy of a checkpoint.
 
-A run in a bucket trains in a copy on the local disk. If it is killed, or gives up on
-its store, that copy may have checkpoints that the bucket lacks. A record in each copy
-says which ones the bucket has, so that any command can tell without a request. A copy
-with checkpoints that the bucket lacks is *set aside*, which moves it to
+A run in a bucket trains in a copy on the local disk. If it is killed, or ends while the
+store is unreachable, that copy may have checkpoints that the bucket lacks. A record in
+each copy says which ones the bucket has, so that any command can tell without a
+request. A copy with checkpoints that the bucket lacks is *set aside*, which moves it to
 
     ~/.cache/diamondc/unsent/OWNER/s3/BUCKET/PREFIX
 
@@ -62,8 +62,8 @@ class Record(NamedTuple):
         num_processes: The number of copies that together have all shards.
         sent: The digests of the manifests in the bucket, by checkpoint.
         attempted: The names and manifest digests of the checkpoints whose upload has
-            begun since `sent` was last complete. The bucket may have such a checkpoint
-            even if the store's answer was lost.
+            begun since the bucket was last fully up to date. The bucket may have such a
+            checkpoint although `sent` lacks it, if the store's answer was lost.
         mirrored: The size and time of each file outside the checkpoints, as it was
             downloaded from the bucket.
         is_outdated: Whether the user has deleted the run from the bucket since the copy
@@ -231,8 +231,9 @@ def send_unsent(
                 with contextlib.suppress(OSError):
                     os.removedirs(copy.path.parent)
                 continue
-            # This run is about to fill the bucket again, which hides the deletion from
-            # later starts. So the copy is marked as outdated now.
+            # The user has deleted the run from the bucket, so this copy must not bring
+            # it back. The current run is about to fill the bucket again, and later
+            # starts could no longer see the deletion. So the copy records it now.
             if reason == _DELETED:
                 write_record(copy.path, copy.record._replace(is_outdated=True))
             warning = as_warning(
@@ -304,8 +305,9 @@ def _send_copies(
     """Sends the new checkpoints that all copies of a start have, if there are any."""
     saved = group[0].saved
     whole = {x for x in saved if all(y.saved.get(x) == saved[x] for y in group)}
-    # Of a checkpoint that came from the bucket, a copy may have only the manifest, so
-    # such a checkpoint is never sent back.
+    # A copy downloads a checkpoint's shards only when they are read, so it may have
+    # just the manifest of one that came from the bucket. Such a checkpoint is never
+    # sent back, since it could arrive without its shards.
     sent = {*in_bucket.items(), *group[0].record.sent.items()}
     new = order_checkpoints(x for x in whole if (x, saved[x]) not in sent)
     if not new:

@@ -114,8 +114,10 @@ class Uploader:
     def delete_checkpoints(self, known: Iterable[str], kept: set[str]) -> None:
         """Deletes the bucket's checkpoints, except for those in `kept`.
 
-        Only the folders that hold one of the checkpoints `known` are searched. Only
-        manifests and shards are deleted, since any other files there are the user's.
+        The run and each student model of a distillation have their own folder of
+        checkpoints. Such a folder is searched only if `known` names a checkpoint in it.
+        Only manifests and shards are deleted, since any other files there are the
+        user's.
         """
         manifests: list[str] = []
         shards: list[str] = []

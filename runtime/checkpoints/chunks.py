@@ -1,9 +1,10 @@
 """Chooses the shape of the chunks in which Orbax stores an array.
 
-In a bucket of an object store such as S3, each chunk is one object. Orbax itself
-chooses only chunks whose sides divide the array's sides, so an array with a prime
-number of rows would be stored row by row. Zarr, the format below Orbax, does not need
-that: the last chunk along a dim may be partly empty.
+In a bucket of an object store such as S3, each chunk is one object, so many small
+chunks mean many requests. Orbax itself chooses only chunks whose sides divide the
+array's sides, so an array with a prime number of rows would be stored row by row. Zarr,
+the format in which Orbax stores arrays, does not need such sides: the last chunk along
+a dim may be partly empty.
 
 The exception is a dim along which the array is sharded. There, a chunk's side must
 divide the shard's side. Otherwise, two processes would each write their part of one
@@ -65,8 +66,9 @@ def choose_chunk_shape(
     def find_cost(chunk: Shape) -> float:
         """Returns the number of chunks, with a penalty if they are too large.
 
-        The penalty makes chunks of twice `max_bytes` as costly as chunks of a quarter
-        of `max_bytes`.
+        With the penalty, a shard in chunks of twice `max_bytes` costs as much as in
+        chunks of a quarter of `max_bytes`. An oversized shape thus wins only if the
+        shapes within the limit are much too small.
         """
         count = math.prod(math.ceil(a / b) for a, b in zip(shard, chunk, strict=True))
         excess = math.prod(chunk) / max_size

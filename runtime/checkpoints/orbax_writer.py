@@ -21,7 +21,8 @@ from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 
 # The timeout is a week, since Orbax's default of 20 minutes would end a slow write that
-# is going well. A lost process is detected without it, because its heartbeat stops.
+# is going well. No timeout is needed to detect a lost process, because the others
+# notice that its heartbeat stops.
 _TIMEOUT_SECONDS = 7 * 24 * 3600
 
 
@@ -30,8 +31,9 @@ def start_write(
 ) -> Callable[[], None]:
     """Starts to write `arrays` to a new directory, and returns a function that waits.
 
-    This function communicates between processes, in the same order on each. So it must
-    be called from the thread that runs the training steps.
+    This function communicates between processes, as the training steps do, and all
+    processes must do both in the same order. So it must be called from the thread that
+    runs the steps.
 
     Args:
         path: The directory, whose parent must exist.
@@ -52,8 +54,9 @@ def start_write(
         # arrays, so small ones are written whole.
         context.array.saving.min_slice_bytes_for_replica_parallel = 2**20
     if max_bytes is not None or is_offloaded:
-        # Each slice of a replicated array is a copy in a device's memory, and all exist
-        # at once. So no slices are made when memory is short.
+        # To share the writing of a replicated array, Orbax has each device copy out one
+        # slice of it. All those copies take device memory at once, so this is turned
+        # off if the save's memory is limited or the state is offloaded.
         context.array.saving.use_replica_parallel = False
     if not is_shared:
         _configure_for_upload(context)
@@ -64,7 +67,8 @@ def start_write(
     if not is_offloaded:
         return response.result  # type: ignore[no-any-return]
     # An offloaded state lives in pinned host memory, from which Orbax writes without a
-    # copy. The next step would have to pin a second state beside it, so wait here.
+    # copy. Until the write ends, the next step could not reuse that memory, and would
+    # need as much again for its new state. So the write is awaited here.
     response.result()
     return lambda: None
 
@@ -86,9 +90,9 @@ def _allow_other_paths() -> Iterator[None]:
 def _configure_for_upload(context: Any) -> None:
     """Has each process write small files of its own shards, which need no merging."""
     context.multiprocessing.primary_host = jax.process_index()
-    # Orbax can create a directory in the background, and signal that to all processes.
-    # Here each has its own directory, which may not exist yet when another's signal
-    # comes, so that is turned off.
+    # Orbax normally creates the one shared directory in the background, and signals all
+    # processes when it exists. Here each process has its own directory, and could take
+    # another's signal for its own and write too early. So that is turned off.
     context.asynchronous.create_directories_asynchronously = False
     saving = context.array.saving
     saving.use_ocdbt, saving.array_metadata_store = False, None
@@ -107,8 +111,8 @@ def _adapt_tensorstore(directory: Path) -> None:
         if not files.try_flock(file.fileno()):
             settings["file_io_locking"] = {"mode": "lockfile"}
         if not manifest.fsync_directory(directory):
-            # `record_files` later syncs the checkpoint as far as the file system
-            # allows.
+            # TensorStore's own sync would fail here. `manifest.record_files` later
+            # flushes the checkpoint to the disk as far as the file system allows.
             settings["file_io_sync"] = False
     if settings:
         # Orbax has no options for these, so change the defaults that each save copies.

@@ -29,9 +29,9 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.system.notes import as_warning
 
 T = TypeVar("T")
-# A reader that has applied an old rule adds one of these markers to the run's
-# `inputs.json`. The run thus remembers its first format after its old checkpoints are
-# gone.
+# A run's first format is normally read from its checkpoints, but old checkpoints are
+# deleted as it trains on. So a reader that has applied an old rule adds one of these
+# markers to the run's `inputs.json`, where it lasts.
 FORMAT_1_MARKER, FORMAT_2_MARKER = {"format": 1}, {"format": 2}
 
 
@@ -41,20 +41,23 @@ class Rules(NamedTuple):
     Attributes:
         widens_integers: Booleans and narrow integers become 32-bit integers.
         reads_raw_text: The bytes of every matching file count as text, even if the file
-            is hidden or compressed. A document separator that occurs inside a file also
-            keeps tokens from attending across it.
+            is hidden or compressed. Wherever the bytes of the document separator occur,
+            even inside a file, they end a document, and no token attends across them.
         reads_raw_images: Pixels of more than 8 bits are clipped at 255, and
             transparency is ignored. Any subfolder may be taken for a class, even
             `train`, `val` or the thumbnail folder `@eaDir`.
         guesses_types: pyarrow guesses the type of each column in each file of a table,
             so `01` is 1, and a column without a name is an input.
-        misreads_configs: The configuration of a pretrained model is interpreted as
-            `restate_format_1` does it, and its files are not checked.
-        lacks_cohorts: In learning by sums, the values of a category sort as text, and
-            rows that lack a value count as having the first. The columns' means ignore
-            the rows' weights, and `inputs = []` takes all columns.
+        misreads_configs: Some keys in the `config.json` of a pretrained model are
+            ignored, which can give a different model (`restate_format_1`). The model's
+            files are not checked.
+        lacks_cohorts: In learning by sums, the values of a categorical column sort as
+            text, and a row without a value counts as having the first in that order.
+            The columns' means ignore the rows' weights, and `inputs = []` takes all
+            columns.
         keeps_rough_errors: A regression stops as soon as its coefficients have
-            converged, without a further pass to make its standard errors as accurate.
+            converged. A new run makes a further pass over the rows, to compute more
+            accurate standard errors.
     """
 
     widens_integers: bool = False

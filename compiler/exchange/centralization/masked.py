@@ -13,12 +13,13 @@ for each block of values, by first adding up their largest magnitudes in it:
     s = t / L                       the common scale
     y = s sum_i round(v_i / s)      in b bits, with wrap-around
 
-Here y is the decoded sum, and L is the integer that stands for t. For uncompressed fp32
-values, b = 32, L = 2^30, and t is rounded up to a power of two. The codec `int8` has
-L = 2^(b-1) - 1 - ceil(N/2), with b = 8 up to 16 sites and b = 16 beyond, and keeps
-v_i - s round(v_i / s) as its error feedback. Since t bounds the sum, nothing is clipped
-and no sum overflows. Uncompressed fp64 values need no scale: they are added exactly, as
-fixed-point numbers in units of 2^-128.
+Here y is the decoded sum, and L is the integer to which the magnitude t is mapped. For
+uncompressed fp32 values, b = 32, L = 2^30, and t is rounded up to a power of two. The
+codec `int8` has L = 2^(b-1) - 1 - ceil(N/2), with b = 8 up to 16 sites and b = 16
+beyond. With error feedback, it adds the rounding error v_i - s round(v_i / s) to the
+next message. Since t bounds the sum, nothing is clipped and no sum overflows.
+Uncompressed fp64 values need no scale: they are added exactly, as fixed-point numbers
+in units of 2^-128.
 
 The type of a sent array says how to add it. An unsigned array is added with
 wrap-around, and a signed one holds wide fixed-point numbers (`payloads/limbs.py`).
@@ -88,8 +89,9 @@ def common_int8(*, block: int, feedback: bool, num_members: int) -> Compressor:
         's = (sum over sites of max|{x} + e|)/125 in blocks of 256'
     """
     bits = 8 if num_members <= MAX_SITES_IN_8_BITS else 16
-    # Rounding may add half a level to each member's magnitude, so the largest level
-    # leaves that much room for all members and the sum cannot overflow.
+    # Rounding to an integer may add 1/2 to each member's magnitude, and so N/2 to the
+    # sum of N members. `max_level`, the module's L, stays that far below the largest
+    # signed integer, so that the sum cannot overflow.
     max_level = 2 ** (bits - 1) - 1 - (num_members + 1) // 2
 
     def init(values: Leaves) -> FeedbackState:
@@ -124,8 +126,8 @@ def _sum_tree(tree: Tree, add: SumFn) -> Tree:
     leaves, treedef = jax.tree.flatten(tree)
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
         group = [leaf if leaf.dtype == dtype else None for leaf in leaves]
-        # Integers cannot be passed on as they are, since the receiver would take a
-        # signed array for wide fixed-point numbers.
+        # Integers cannot be passed on as they are. The receiver takes every signed
+        # array for the digits of wide fixed-point numbers, and would add it wrongly.
         if not jnp.issubdtype(dtype, jnp.floating):
             raise TypeError(f"a masked sum cannot take {dtype}: convert it to floats")
         if dtype == jnp.float64:
@@ -141,8 +143,9 @@ def _sum_tree(tree: Tree, add: SumFn) -> Tree:
 
 def _sum_in_32_bits(blocks: jax.Array, add: SumFn) -> jax.Array:
     bounds = _sum_magnitudes(blocks, add)
-    # Scaling by a power of two does not round. Using 30 of the 31 bits leaves room for
-    # the rounding of `bounds` and of the members' values.
+    # The scale is a power of two, since dividing by one causes no rounding error. An
+    # int32 holds magnitudes up to 2^31. The sum is scaled to at most 2^30, which leaves
+    # room for the rounding of `bounds` and of the members' values.
     power = jnp.ldexp(jnp.float32(1), jnp.frexp(bounds)[1] - 30)
     scales = jnp.where(jnp.isnan(bounds), jnp.nan, power)
     return _sum_levels(jnp.round(blocks * (1 / scales)), 32, add) * scales

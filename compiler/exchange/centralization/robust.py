@@ -94,11 +94,12 @@ def robust(*, wire: Wire, gatherer: Gatherer, reduce: str, faulty: int) -> Mixer
 
 
 def with_median(wire: Wire) -> Wire:
-    """Returns collectives whose `sum` is N times the median, so a mean is the median.
+    """Returns collectives whose `sum` gives N times the median of the N members.
 
-    They serve for values that are averaged along with the parameters, such as batch
-    statistics. A median lies between the values of two members that are not faulty, so
-    a faulty one cannot make a variance negative.
+    Code that divides that sum by N thus gets the median instead of the mean. This
+    serves for values that are averaged along with the parameters, such as batch
+    statistics. Most members are not faulty, so the median lies within the range of
+    their values, and a faulty one cannot make a variance negative.
     """
 
     def sum_by_median(values: Leaves) -> Leaves:

@@ -2,8 +2,8 @@
 
 Each replica i trains its own parameters x_i. Every H steps, a *round* averages how far
 the replicas have moved from the anchor a, their shared reference point, and an outer
-optimizer moves the anchor. `merge` is the share of its own parameters that a replica
-keeps.
+optimizer moves the anchor. Each replica then moves towards the new anchor. With
+`merge = 0` it goes all the way, and otherwise it keeps that share of its distance.
 
 The arguments of `local` set H (`every`) and the delay D (`delay`), the number of steps
 from sending a round to applying its result. A round is *in flight* during those steps.
@@ -21,9 +21,10 @@ round makes to a replica is held back:
 If H divides D, a change is applied in the step that sends another round, just before
 that round is sent.
 
-A sparse codec sends only some values, so d is 0 for each parameter that no replica
-sent. With `local(unsent = keep)`, such a parameter is not pulled back to the anchor:
-its c_i is only (1 - merge) times the anchor's own move.
+A sparse codec sends only some values, and d is 0 for each parameter that no replica
+sent. The equations above would still pull such a parameter back to the anchor, and undo
+what the replica has learned. With `local(unsent = keep)`, its c_i is instead only (1 -
+merge) times the anchor's own move.
 
 A round's message depends on the means of all earlier rounds, so it leaves only once
 those have been received, and the rounds queue on the link. If a round's transfer lasts

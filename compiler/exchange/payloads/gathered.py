@@ -104,9 +104,9 @@ def _gather_blocks(codec: Codec) -> Gatherer:
         num_rounds = blockwise.increment_count(state.num_rounds)
         return stacked, state._replace(residual=residual, num_rounds=num_rounds)
 
-    # The initial state is borrowed from the codec's mean over one member. A mean over
-    # several may keep more state, to compress the sum a second time, which a gather
-    # never does.
+    # The initial state is borrowed from the codec's mean. A mean over several members
+    # may compress their sum again before it is sent back, and keep state for that. A
+    # gather has no such stage, so it takes the state of a mean over one member.
     init = blockwise.compressed_mean(codec, num_members=1).init
     return Gatherer(init, gather, *_describe(codec.equation, codec.feedback))
 

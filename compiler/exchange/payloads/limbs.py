@@ -19,17 +19,19 @@ import numpy as np
 
 LIMB_BITS = 24
 LIMB_MASK = 2**LIMB_BITS - 1
-# In the top limb, a valid value is below 2^7 and the flag is 2^16. So a sum of 127
-# valid values stays below half a flag, which is where `decode` draws the line. A sum of
-# 127 flags stays below 2^23, so `carry` does not wrap it around.
+# The top limb of a valid value is below 2^7, and that of a flag is 2^16. `decode` gives
+# NaN if a sum's top limb reaches 2^15, which 127 valid values cannot do. Even 127 flags
+# stay below 2^23, so `carry` does not wrap their sum around to a value that looks
+# valid.
 _FLAG_BITS, _VALUE_BITS = 16, 7
 
 
 def carry(limbs: list[Any]) -> list[Any]:
     """Propagates carries, so that every limb lies between -2^23 and 2^23 - 1.
 
-    That form of a number is unique. With signed limbs, a small negative number has
-    zeros in its upper limbs, so converting it to a float cancels no large terms.
+    That form of a number is unique. Because the limbs are signed, a small negative
+    number has zeros in its upper limbs. Otherwise it would be a difference of large
+    terms, and lose its digits when those are added as floats.
 
     Example:
         >>> carry([2**24 - 1, 0])

@@ -24,11 +24,13 @@ class AbstractStep:
     def estimate_temporaries(self, plan: Plan, is_on_cpu: bool) -> list[MemoryItem]:
         """Returns the step's peak temporary memory, beyond what `plan.memory` lists."""
         jaxpr = self.jaxpr
-        # The new state reuses the buffers of the old, whose leaves come first in the
-        # inputs and the outputs. On a CPU, an old value may have to be copied if it is
-        # still needed after its buffer is overwritten, so the estimate is told which
-        # buffers are shared. On an accelerator, one kernel writes all new state of a
-        # parameter, so no old state is copied.
+        # The step writes the new training state into the buffers of the old, whose
+        # arrays come first among the inputs and the outputs. An old value that is still
+        # needed after its buffer is overwritten must be copied first, which takes
+        # memory. On a CPU that can happen, so `aliases` tells the estimate which
+        # buffers are shared. On an accelerator, the estimate assumes that one kernel
+        # updates a parameter and its optimizer state together. That kernel reads the
+        # old values before it overwrites them, so no copy is counted.
         donated = jaxpr.outvars[: self._num_leaves] if is_on_cpu else []
         aliases = list(zip(donated, jaxpr.invars, strict=False))
         # The peak includes the gradients. The plan already lists those, so they are

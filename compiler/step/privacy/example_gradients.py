@@ -35,8 +35,9 @@ from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch
 
-# The gradients of one chunk of examples may take this many bytes. The first limit is
-# about a CPU's cache, and the second is enough to keep an accelerator busy.
+# The gradients of one chunk of examples may take this many bytes. On a CPU, the limit
+# is about the size of its cache. On an accelerator, it is enough to keep the device
+# busy.
 CPU_CHUNK_BYTES, CHUNK_BYTES = 2**19, 2**28
 _MOVES = ("transpose", "reshape", "squeeze")
 _COPIES = ("convert_element_type", "copy", "optimization_barrier")
@@ -141,7 +142,8 @@ def _square_norm(factors: Leaves) -> jax.Array:
     if not rest:
         return first
     # The squares of one factor may underflow to zero, although the other factor makes
-    # the product large. `lost` is added to make up for that.
+    # the product large. The norm would then be too small. `lost` bounds what underflow
+    # can have removed, and is added back.
     info, squares = jnp.finfo(first.dtype), first * rest[0]
     lost = float(info.tiny) * sum(x.size for x in factors) * (first + rest[0])
     if len(factors[0]) == 1:
@@ -199,8 +201,9 @@ def sum_clipped_gradients(
         )
         for leaf in shapes
     ]
-    # Every chunk reads and writes all of `totals`. Chunks smaller than `totals` would
-    # thus cost time and save little memory, so the limit is raised to that size.
+    # `room` is the most bytes that a chunk's gradients may take. Every chunk reads and
+    # writes all of `totals`, so chunks smaller than that would cost time and save
+    # little memory. `room` is therefore at least the size of `totals`.
     room = CPU_CHUNK_BYTES if is_traced_for_cpu() else CHUNK_BYTES
     room = max(room, sum(x.nbytes for x in totals))
     example_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(shapes))

@@ -11,9 +11,10 @@ are sampled.
 Nothing else that depends on the examples leaves the step, so the loss that it reports
 is always 0.
 
-Cost: under the strategy `zero`, gradients are reduced once per step, whichever ZeRO
-stage is chosen. Stage 3 gathers all parameters at once, not layer by layer, and so
-needs memory for the whole model.
+Cost: the strategy `zero` (ZeRO) shards the training state over devices, and at stage 3
+the parameters too. A private step sums the devices' gradients once, whichever stage is
+chosen. At stage 3, it gathers all parameters at once, not layer by layer, and so needs
+memory for the whole model on each device.
 
 References: M. Abadi et al., Deep Learning with Differential Privacy, arXiv 1607.00133,
 2016.
@@ -62,9 +63,10 @@ def make_secret_shapes(plan: Plan, examples: BatchShapes) -> dict[str, Any]:
         WEIGHTS: jax.ShapeDtypeStruct((rows,), np.float32),
         NOISE_SCALES: jax.ShapeDtypeStruct((rows,), np.float32),
         KEYS: jax.ShapeDtypeStruct((rows, KEY_WORDS), np.uint32),
-        # An example's index seeds its dropout. Its position in the batch cannot serve
-        # for that, since it depends on which other examples were drawn. So the batch
-        # brings a secret random number for each example instead.
+        # Dropout is normally seeded by an example's position in the batch. In a private
+        # step, that position depends on which other examples were drawn, so one example
+        # would affect the gradients of others. The batch therefore brings a secret
+        # random number for each example, which takes the position's place.
         EXAMPLE_INDICES: jax.ShapeDtypeStruct((rows,), np.uint32),
     }
 

@@ -1,9 +1,10 @@
 """Draws the Gaussian noise of differential privacy from a secret 256-bit key.
 
 `jax.random` does not suit this purpose: its keys have only 64 bits, and its normal
-samples in fp32 end at 5.3 sigma. Here the cipher ChaCha20 expands the key into a stream
-of random bits. A sample takes 64 of them: one for its sign, and 63 for a tail
-probability, which the normal quantile function turns into its magnitude.
+samples in fp32 never exceed 5.3 standard deviations, whereas the privacy guarantee
+assumes unbounded noise. Here the cipher ChaCha20 expands the key into a stream of
+random bits. A sample takes 64 of them: one for its sign, and 63 for a tail probability,
+which the normal quantile function turns into its magnitude.
 
 References: Y. Nir and A. Langley, ChaCha20 and Poly1305 for IETF Protocols, RFC 8439.
 """

@@ -71,8 +71,8 @@ def check_masks(scheme: Scheme) -> Iterator[Finding]:
 def check_roster(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a policy's `roster` if it is malformed.
 
-    A roster is a short code that identifies a set of sites. A policy with one allows
-    masked sums only among those sites.
+    A roster is a short code that identifies a set of sites. If a site's policy has one,
+    the site takes part in masked sums only with exactly that set.
     """
     roster = scheme.policy.roster if scheme.policy else None
     if roster is not None and not _ROSTER.fullmatch(roster):
@@ -160,7 +160,7 @@ def _iter_differing_models(scheme: Scheme) -> Iterator[_Conflict]:
             reason = f"`average` differs between the sites, {need}"
             yield reason, ("train", "average"), "remove it"
         elif isinstance(train.steps, Epochs) or phase.term.adaptive:
-            continue  # `serve` checks these once it knows their steps.
+            continue  # `diamondc serve` checks this once it knows the rounds' steps.
         elif not replicas_agree_after(scheme, train.steps):
             reason = f"`local` ends between two exchanges, {need}"
             path = phase.path if phase.stop else ("train", "steps")

@@ -46,8 +46,9 @@ def _label(phase: ClausePhase) -> PathLabel:
 def check_faulty(scheme: Scheme) -> Iterator[Finding]:
     """Checks the argument `faulty`, the number of faulty members to withstand.
 
-    It may be set only for a robust mean. The axis, and any quorum on it, must have more
-    than twice that many members.
+    It may be set only for a robust mean. The faulty members must be a minority in every
+    exchange, so the axis needs more than twice that many members. So does a quorum, if
+    the scheme lets an exchange go ahead without some members.
     """
     for phase, term in iter_phases(scheme, AllReduce):
         path, least = (*phase.path, "faulty"), 2 * term.faulty + 1

@@ -18,8 +18,9 @@ LIBRARY_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
 )
-# These are the largest allowed sizes of a folder's files. A file that is not listed
-# here is never read, kept or sent.
+# These are the files that an imported folder may have, with the largest size that is
+# accepted for each. Diamond ignores any other file in the folder: it does not read it,
+# copy it to a run directory, or send it from a coordinator to a site.
 MAX_FILE_BYTES = dict.fromkeys((GRAPH_FILE, PREPROCESSING_FILE, *LIBRARY_FILES), 2**26)
 MAX_FILE_BYTES["model.safetensors"] = 2**40
 # A run keeps a copy of all files but the weights in this folder of its directory.
@@ -39,8 +40,9 @@ class Imported(Term):
     has changed. The digest is the SHA-256 of what `sha256sum` prints for the files,
     sorted by name.
 
-    A graph has no loops and is limited in size. A folder from a stranger can still ask
-    for more memory or time than a host has.
+    Diamond runs no code from the folder. The format of a graph has no loops, and a
+    graph with more than 100,000 operations or 20,000 tensors is refused. A folder from
+    a stranger can still ask for more memory or time than a host has.
     """
 
     folder: str = arg("the directory that the import wrote, relative to the scheme")

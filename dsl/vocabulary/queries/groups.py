@@ -22,7 +22,10 @@ def find_adapted_layer(path: str) -> str | None:
 
 
 def is_target(layer: str, patterns: Iterable[str]) -> bool:
-    """Whether a pattern matches a layer such as `up/`, as `up` or as `up/kernel`."""
+    """Whether a pattern matches a layer's path, or the path of its weight matrix.
+
+    The layer `up/` is thus selected by `up`, `up/kernel` or `up/weight`.
+    """
     names = layer[:-1], f"{layer}kernel", f"{layer}weight"
     return any(fnmatchcase(name, pattern) for name in names for pattern in patterns)
 

@@ -33,7 +33,9 @@ def find_model_entry(model: object) -> ModelEntry:
 def has_clusters(model: object) -> bool:
     """Returns whether a model has clustered standard errors.
 
-    Those need the table's `group`, the column that says which rows form a cluster.
+    Such errors allow for correlation among rows that belong together, such as the
+    visits of one patient. The table's `group` names the column that identifies those
+    rows.
     """
     # A plugin's model may use the name `errors` for something else.
     is_built_in = bool(find_model_entry(model).name)

@@ -28,11 +28,12 @@ def audit(run: Path, output_format: str) -> None:
     Each line has a `time`, the coordinator's address under `to`, and an `event`, which
     is `agreed` or `sent`.
 
-    A line of `agreed` says `who` agreed (the account, and any --agreed-by) and `how`
-    (at a terminal, with --yes, or unattended). It also has the `run`, the digest of the
-    `scheme`, the `text` that was shown, and the `names` of columns, categories and
-    classes that may be sent. A consent that was copied from another run directory names
-    that directory under `from`.
+    A line of `agreed` says `who` agreed (the account, and any name that `join` got with
+    --agreed-by) and `how`: at a terminal, with --yes, or unattended, which means that
+    there was no terminal to ask at. It also has the `run`, the digest of the `scheme`,
+    the `text` that was shown, and the `names` that may be sent: those of columns, of
+    the values of categorical columns, and of classes. A consent that `join` copied from
+    an earlier run directory names that directory under `from`.
 
     A line of `sent` has the `kind` of a message, and its `bytes` and `sha256` before
     encryption, but not its contents.

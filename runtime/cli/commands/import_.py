@@ -27,6 +27,11 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     FOLDER has a text or image classifier, or a causal language model. Only its JSON,
     vocabulary and safetensors files are read. Requires the extra `import`.
 
+    The converted model is written to the folder --to, which must be new, empty or an
+    earlier import. An earlier import is replaced. --classes gives the model a new
+    output layer for that many classes. The converted model takes inputs of one size,
+    which --length sets for text and --size for images.
+
     The import compares the converted model's logits with those of PyTorch, and writes
     nothing if they differ by more than a thousandth of the largest logit.
     """

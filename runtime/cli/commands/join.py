@@ -54,7 +54,9 @@ ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
     "--yes",
     "agrees",
     is_flag=True,
-    help="Do not ask before the first statistic is sent. Only a terminal is asked.",
+    help="Agree to what the site will send, without being asked. If there is no "
+    "terminal, `join` goes ahead even without this, unless a person has agreed to "
+    "something else before.",
 )
 @click.option("--agreed-by", metavar="NAME", help="Who agrees, for `diamondc audit`.")
 @click.option(
@@ -75,7 +77,7 @@ def join(
     heartbeat_timeout: int,
     output_format: str,
 ) -> None:
-    """Train as one site of a served run, on the data in this directory.
+    """Train as one site of a `diamondc serve` run, on the data in this directory.
 
     INVITATION is the code that `diamondc invite` printed, or a file that contains it.
     The site opens no port and receives no program, only the scheme. It shows what it
@@ -86,30 +88,38 @@ def join(
     At the end, the run directory has the model for `predict` and `export`. Requires
     the extra `sites`.
 
-    A site that trains on text sends its whole tokenizer with the final model only if
-    the coordinator lacks the same file, at the scheme's path or in the model's folder.
-    `diamondc explain` does not ask the coordinator, so it always lists the tokenizer
-    among what is sent.
+    When training ends, the coordinator gets the final model from a site, with what is
+    needed to prepare its inputs. For text, that includes the whole tokenizer, unless
+    the coordinator already has an identical file. The coordinator looks for one at the
+    path in the scheme's `tokenizer`, and then in the folder of the pretrained or
+    imported model. `diamondc explain` does not ask the coordinator, so it always lists
+    the tokenizer among what is sent.
 
     A site that returns after an absence catches up by fetching the averaged updates
-    that it missed. In three cases, it gets the whole training state from another site
-    instead. First, the missed updates together are at least as large as the state, as
-    without a codec or after a long absence. Second, the state cannot be computed from
-    averaged updates, as under `gossip` or `adasum`, or an all-reduce by `ring` or
-    `tree`. Third, the run has gone back to a checkpoint that the site lacks, or a
-    `quorum` of other sites has gone on without it.
+    that it missed, which the coordinator keeps. In three cases, it gets the whole
+    training state from another site instead. First, the missed updates would be no
+    smaller than the state, as without a codec or after a long absence. Second, the
+    coordinator sees no result that all sites share and that determines the state. That
+    is so under `gossip` or `adasum`, and in an all-reduce by `ring` or `tree`, where
+    sites pass partial results to each other. Third, the kept updates do not continue
+    from any state that the site has. That happens if the run has gone back to a
+    checkpoint that the site lacks, or if a `quorum` of other sites has gone on without
+    it.
 
     So that a restart compiles nothing, `join` keeps its compiled steps in
     `~/.cache/diamondc/compiled` until the run has ended.
 
     If you join the same run again with another `--out`, `join` looks for the earlier
-    run directory in `runs/` and beside the new one. It copies the site's key, its
-    consent and its count of sent bytes from there, so the site keeps its identity and
-    its policy's limits still count what was sent.
+    run directory in `runs/` and beside the new one. It copies three things from there:
+    the private key by which the coordinator recognizes the site, the site's consent,
+    and its count of sent bytes. The site thus keeps its identity, and its policy's
+    limits still count what was sent.
 
-    Diamond recognizes a new version of a large data file by its size and its first and
-    last 64 KiB. If only the middle has changed, the file no longer matches its recorded
-    checksums, and the site may refuse to read it.
+    Diamond recognizes a new version of a large table by each file's size and its first
+    and last 64 KiB, so a change in the middle alone is not noticed at the start. A run
+    also records a checksum of each block of rows that it reads. If it reads such a
+    block again and finds it changed, the site stops with an error. A change in a block
+    that the run has not read before goes unnoticed.
     """
     from diamond.runtime.federation.network.addresses import (
         describe_route,
@@ -186,9 +196,9 @@ def _ask(earlier_how: str | None) -> str:
         if not click.confirm("\ntake part?", err=True):
             raise DeclinedError("declined; nothing about the data was sent")
         return ASKED
-    # Without a terminal, as when a service restarts `join`, nobody can be asked. If a
-    # person agreed earlier to something else, the site declines instead of widening
-    # that consent.
+    # Without a terminal, as when a service starts `join`, nobody can be asked, and the
+    # site normally goes ahead. But if a person agreed earlier to something else, the
+    # site declines instead of widening that consent.
     if earlier_how in (ASKED, BY_FLAG):
         raise DeclinedError(
             "this differs from what the site has agreed to, and none of it was sent: "

@@ -21,7 +21,8 @@ from diamond.runtime.system.extras import explain_missing_extra
     "plugin_files",
     metavar="FILE.py",
     multiple=True,
-    help="Import a Python file, so that schemes can use its words. May be repeated.",
+    help="Import a Python file, so that schemes can name the models and other terms "
+    "that it defines. May be repeated.",
 )
 def lsp(plugin_files: tuple[str, ...]) -> None:
     """Serve an editor as a language server.

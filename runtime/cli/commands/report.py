@@ -52,7 +52,12 @@ def report(run: Path, to: Path, table: str | None) -> None:
     is one file without scripts, and requires the extra `statistics`.
 
     `report` overwrites a file only if that is a page which it wrote earlier, or a CSV
-    file with the same header.
+    file with the same header. It refuses any other existing file.
+
+    --table selects one of a run's further tables: `covariance` has that of the
+    coefficients, `fit` says how well the model fits, `flow` counts the rows that were
+    read, left out and used, `description` has the counts and means of `describe`, and
+    `survival` has the curves of `kaplan_meier`.
 
     The page says how many bytes were sent. For a run on the mesh engine, that is
     computed from the scheme. Otherwise it is measured: the actor engine's launcher and

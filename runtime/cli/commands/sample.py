@@ -62,10 +62,10 @@ def sample(
     `separator` that divided the documents of the training text.
 
     With --chat, the built-in `transformer` caches the attention keys and values of
-    earlier turns. An imported model is slower, since it computes a whole sequence of
-    the length that it was imported with for each new token. If the conversation
-    outgrows that length, or the fixed number of positions that a GPT-2 model has, the
-    oldest turns are dropped.
+    earlier turns. An imported model is slower. It takes sequences of one fixed length,
+    which `diamondc import --length` has set, and computes a whole one for each new
+    token. If the conversation outgrows that length, or the fixed number of positions
+    that a GPT-2 model has, the oldest turns are dropped.
     """
     if (system := settings.pop("system")) is not None and not chat:
         raise click.UsageError("--system needs --chat")
