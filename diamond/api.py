@@ -28,6 +28,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Linear, Scheme
+from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
@@ -217,7 +218,8 @@ def compile(
     parts = add_imported(
         scheme, root, UserParts(model, loss, optimizer, metrics, forward)
     )
-    if data is None and model is None and has_private_files(scheme):
+    is_built_in = parts.model is None and not isinstance(scheme.model, PluginModel)
+    if data is None and is_built_in and has_private_files(scheme):
         # A built-in model takes its sizes from the data of all sites.
         data, _ = flatten_dataset(open_data(scheme, root), scheme.train.precision)
     examples = Examples(data, shapes, read_batch, template)

@@ -9,6 +9,7 @@ import sys
 import jax
 import numpy as np
 import pytest
+from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
@@ -168,3 +169,16 @@ def test_classes_are_balanced_over_all_sites(folder):
     state = program.init(jax.random.key(0))
     state, metrics = program.step(state, data.batch_at(0))
     assert np.isfinite(metrics["loss"]).all()
+
+
+def test_a_plugins_model_compiles_from_a_batch_without_the_sites_files(tmp_path):
+    @diamond.model
+    def tiny(rngs):
+        return nnx.Linear(4, 3, rngs=rngs)
+
+    (path := tmp_path / "a.diamond").write_text(
+        'model tiny { }\ndata arrays { file = "{site}.npz"; partition = files }\n'
+        "mesh { site = 2 }\nreplicas over site { }"
+    )
+    batch = {"x": np.zeros((8, 4), np.float32), "y": np.zeros(8, np.int32)}
+    assert isinstance(diamond.compile(diamond.load(path), batch=batch), diamond.Program)

@@ -7,7 +7,7 @@ needs it.
 """
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,14 +39,14 @@ class BuiltTask(NamedTuple):
         parts: The model, loss and optimizer that the user supplied, converted to JAX.
         files: The files that the run must keep to rebuild an imported or converted
             model.
-        weights: A digest of the initial weights, which the processes compare because
-            each may have built its own.
+        describe_weights: Returns a digest of the initial weights, which several
+            processes compare because each may have built its own.
     """
 
     task: Task
     parts: UserParts
     files: Mapping[str, bytes] = {}
-    weights: Mapping[str, str] = {}
+    describe_weights: Callable[[], Mapping[str, str]] = dict
 
 
 def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
@@ -101,4 +101,6 @@ def build_task(
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
     task = start_model(parts.make_task(scheme, *examples), parts.model, scheme, options)
     files = front_ends.collect_model_files(parts.model)
-    return BuiltTask(task, parts, files, front_ends.describe_weights(parts.model))
+    return BuiltTask(
+        task, parts, files, lambda: front_ends.describe_weights(parts.model)
+    )

@@ -214,13 +214,13 @@ def _open_gradients(
     shapes = data.example_shapes()
     has_own_data = FORMS in data.fingerprint.preprocessing
     examples = models.Examples(data, shapes, read_batch, template)
-    task, parts, files, weights = models.build_task(
+    task, parts, files, describe_weights = models.build_task(
         scheme, parts, examples, options, has_own_data
     )
     inputs = {CALL: describe_call(parts.loss, template, shapes)} if has_own_data else {}
     description = parts.describe(task)
     if description and peers.num_processes > 1:
-        check_same_settings(peers, {**description, **weights})
+        check_same_settings(peers, {**description, **describe_weights()})
     return Session(
         scheme,
         data,

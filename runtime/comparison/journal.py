@@ -95,10 +95,8 @@ class Journal:
             except OSError as error:
                 del self._writable_paths[0]
                 loss = f"; a kill will lose new results: {self._way_out}"
-                self._note(
-                    as_warning(f"{path} cannot be written: {format_reason(error)}")
-                    + ("" if self._writable_paths else loss)
-                )
+                problem = f"{path} cannot be written: {format_reason(error)}"
+                self._note(as_warning(problem + ("" if self._writable_paths else loss)))
         return None
 
     def _refresh(self) -> None:

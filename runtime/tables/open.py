@@ -371,7 +371,9 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     # The batch size does not affect the statistics, so it is set to 1, and a run with
     # another batch size finds the same entry.
     form = "hashed" if limit == HASHED else has_codes
-    settings = replace(config, batch=1), loss, blocks[0].file.rules, is_exact, form
+    rules = blocks[0].file.rules
+    reading = rules.guesses_types, rules.lacks_cohorts, is_exact
+    settings = replace(config, batch=1), loss, reading, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)

@@ -27,7 +27,11 @@ from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    has_private_files,
+    iter_active_strategies,
+    iter_strategies,
+)
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
@@ -103,11 +107,13 @@ def make_built_in_task(
     if model is None:
         raise ValueError(f"scheme `{scheme.name}` names no model, and none was given")
     if data is None:
-        if not isinstance(scheme.data, Digits | Text | PluginData):
+        is_simple = isinstance(scheme.data, Digits | Text | PluginData)
+        if not is_simple or has_private_files(scheme):
             raise ValueError(
                 f"the model of scheme `{scheme.name}` needs the shapes of its data: "
                 "pass the opened `data`"
             )
+        assert scheme.data is not None
         options = ReadOptions(seed=train.seed, model=model, loss=train.loss)
         data, _ = flatten_dataset(read_examples(scheme.data, options), train.precision)
     shapes = data.example_shapes()
