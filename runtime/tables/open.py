@@ -372,8 +372,8 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     # another batch size finds the same entry.
     form = "hashed" if limit == HASHED else has_codes
     rules = blocks[0].file.rules
-    reading = rules.guesses_types, rules.lacks_cohorts, is_exact
-    settings = replace(config, batch=1), loss, reading, form
+    manner = rules.guesses_types, rules.lacks_cohorts, is_exact
+    settings = replace(config, batch=1), loss, manner, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)
