@@ -62,7 +62,12 @@ class PrivateGradients(Method):
         sampling, steps = self._sample(session), session.scheme.train.steps
         noise = describe_noise(sampling, session.data, count_allowed_steps(steps))
         first, *rest = format_promise(make_promise(session.scheme))
-        return "\n  ".join([TITLE, first, noise, *warn_of_delta(sampling), *rest])
+        padded = sampling.num_parts * sampling.room
+        size = (
+            f"a step samples {sampling.batch:,} examples on average, and is padded to "
+            f"{padded:,}"
+        )
+        return "\n  ".join([TITLE, first, noise, size, *warn_of_delta(sampling), *rest])
 
     def _sample(self, session: Session) -> Sampling:
         sampling = find_sampling(session)

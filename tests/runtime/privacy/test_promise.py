@@ -15,7 +15,7 @@ from diamond.runtime.data.readers import arrays, images
 from diamond.runtime.failures import DataError
 from diamond.runtime.privacy.fingerprints import merge_digests
 from diamond.runtime.privacy.promise import make_promise, read_promise, write_promise
-from tests.helpers.private import PRIVATE, write_private
+from tests.helpers.private import PRIVATE, open_private, write_private
 
 OLD_RUN = Path(__file__).parents[2] / "releases/d1d4dddc/private_blocks/run"
 TRANSFORMER = "transformer { layers = 1; width = 8; heads = 1; context = 8 }"
@@ -161,3 +161,11 @@ def test_outliers_are_left_out_where_a_plain_run_is_refused(tmp_path):
     where = 'where = [among(column = name, values = ["p3"], exclude = true)]'
     with pytest.raises(DataError, match="fewer than 5 distinct rows"):
         open_doses(tmp_path, doses, where, policies)
+
+
+def test_explain_tells_the_batch_from_its_padding():
+    session = open_private(write_private())
+    padded = len(session.step_shapes["x"])
+    assert padded > 16
+    line = f"a step samples 16 examples on average, and is padded to {padded}"
+    assert line in session.method.describe_promise(session)
