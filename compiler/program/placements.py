@@ -2,9 +2,11 @@
 
 The state normally stays on the devices. With `offload`, the optimizer's state, or the
 parameters too, stay in host memory. An embedding table that is sharded by rows is a
-further case, since a step must read and write some of its rows without copying the
-whole table. Such a table lives on the devices or on the host. Each case has its own
-class of `Executables`, which holds the compiled programs of a step.
+further case, since it may be too large to hold twice. The ordinary `Executables` return
+a copy of every trained parameter when asked for the model, whereas those for such
+tables can return the state's own arrays. A table lives on the devices, or on the host,
+from where each step fetches only the rows that it needs. Each case has its own class of
+`Executables`, which holds the compiled programs of a step.
 """
 
 from diamond.compiler.plan import Plan

@@ -30,7 +30,9 @@ QUICK_SECONDS = 20
 # Larger requests get a time limit that assumes this rate, which is what a link of 1
 # Mbit/s carries besides headers.
 SLOW_BYTES_PER_SECOND = 110_000
-# After timeouts, a request's time limit grows by at most this factor.
+# When a large request times out, its `Bucket` assumes a slower link for the retry and
+# for all later requests, until one is fast again. The assumed rate falls by at most
+# this factor.
 MAX_SLOWDOWN = 16
 LOOKUP_SECONDS = 5.0  # Two searches for new credentials are at least this far apart.
 MAX_DELETIONS = 1000  # S3 deletes at most this many objects in one request.
@@ -50,7 +52,8 @@ class Entry(NamedTuple):
 class Bucket:
     """The objects below one prefix of a bucket. All methods may raise `StoreError`.
 
-    `location` is the prefix as `parse_url` returns it.
+    `location` is the prefix's URL as a relative path, such as `s3/lab/runs` for
+    `s3://lab/runs`. `bucket_paths.parse_url` makes it.
 
     Attributes:
         url: The prefix as the user writes it.
@@ -183,9 +186,9 @@ class Bucket:
             elif type(failure) is StoreError and may_look_up:
                 # The credentials may have expired, and a login tool may have written
                 # new ones. A client reads them only once, so the clients are made anew
-                # and the request is repeated once. That is done after any refusal,
-                # since the answer to a HEAD request has no body to say whether the
-                # credentials were the cause.
+                # and the request is repeated once. Expired credentials cannot always be
+                # recognized: the answer to a HEAD request, for example, has no body
+                # that names the cause. So every plain `StoreError` gets this retry.
                 may_look_up = False
                 if time.monotonic() >= self._next_lookup:
                     self._next_lookup = time.monotonic() + LOOKUP_SECONDS

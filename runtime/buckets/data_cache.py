@@ -1,10 +1,13 @@
 """Copies the files that a scheme names from a bucket to a cache of limited size.
 
 The *scheme*, which declares a run, names its data and weights by relative paths. The
-command line gives the *root*, the URL of the bucket's folder from which those paths
-start. A scheme itself can thus never make Diamond contact an address. Each root has a
-folder in the cache. When the cache is full, files that no running process needs are
-deleted.
+command line gives the *location*, the bucket's folder from which those paths start. A
+scheme itself can thus never make Diamond contact an address.
+
+Each location has a *cache folder*, `data-DIGEST`, which the code calls `top`. Inside
+it, the local directory `PROTOCOL/BUCKET/PREFIX` mirrors the location. That directory is
+the *root*, against which the run resolves the scheme's paths. When the cache is full,
+files that no running process needs are deleted.
 """
 
 import contextlib
@@ -32,17 +35,17 @@ from diamond.runtime.storage.bucket_paths import find_copies
 from diamond.runtime.system.background import map_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
-# Readers of data cache their results, such as tokenized text, in this folder of a root
-# (`data/paths.py`). A local file that the bucket lacks is normally deleted as outdated,
-# but the files in this folder are exempt.
+# Readers of data cache their results, such as tokenized text, in this subfolder of the
+# root (`data/paths.py`). A local file that the bucket lacks is normally deleted as
+# outdated, but the files in this subfolder are exempt.
 _CONVERTED = ".diamond/"
-# These are the roots that this process uses. Each has a shared `flock` until the
-# process ends, which keeps other processes from deleting its files.
+# These are the cache folders that this process uses. Each has a shared `flock` until
+# the process ends, which keeps other processes from deleting its files.
 _in_use: dict[Path, int] = {}
 
 
 def download_root(location: Path, scheme: Scheme, note: Callable[[str], None]) -> Path:
-    """Downloads the files that a scheme names below `location`, and returns their root.
+    """Downloads a scheme's files from `location`, and returns the local root.
 
     Raises:
         SetupError: If the bucket cannot be read, or the files exceed the cache.
@@ -160,10 +163,10 @@ def _list_files(directory: Path) -> list[Path]:
 
 
 def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
-    """Makes room for `num_bytes` in the cache, and marks the root `top` as in use.
+    """Makes room for `num_bytes` in the cache, and marks the folder `top` as in use.
 
-    Files that no process needs are deleted, beginning with the root that was used
-    longest ago.
+    Files that no process needs are deleted, beginning with the cache folder that was
+    used longest ago. `wanted` has the files in `top` that this run needs.
     """
     text, limit = os.environ.get(LIMIT_VARIABLE, DEFAULT_GIB), math.nan
     with contextlib.suppress(ValueError):
@@ -200,7 +203,7 @@ def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
 
 
 def _is_idle(top: Path) -> bool:
-    """Returns whether no process holds the lock of a root in the cache."""
+    """Returns whether no process holds the lock of the cache folder `top`."""
     descriptor = os.open(top, os.O_RDONLY)
     try:
         return files.try_flock(descriptor, wait=False)

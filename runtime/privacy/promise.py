@@ -145,10 +145,14 @@ def write_promise(run_dir: Path, scheme: Scheme) -> None:
     """Records the promise in the directory of a run that draws no samples itself.
 
     A coordinator draws none, since only the sites have rows to sample. A run without
-    `privacy` draws none either, and for it any stored promise is cleared.
+    `privacy` draws none either, and promises nothing. Its directory may still hold the
+    promise of an earlier, private start, which would be false for this run and is
+    cleared. That is allowed only if that start drew no sample, and so spent no budget.
 
     Raises:
-        SetupError: If the directory belongs to a run that has taken private steps.
+        SetupError: If private samples were drawn in this directory. That does not keep
+            a coordinator from resuming, since the sites count their draws in their own
+            directories.
     """
     if scheme.train.privacy or (run_dir / PRIVACY_FILE).exists():
         with edit_ledger(run_dir / PRIVACY_FILE) as ledger:

@@ -145,9 +145,9 @@ def _describe_bytes(
         with contextlib.suppress(FileNotFoundError):
             for event in iter_events(run_dir, ["heard"]):
                 # A `heard` event records a message that the coordinator received. Its
-                # field `member` is the sender's number, which may exceed the number of
-                # sites. That number modulo the number of sites is the index of the
-                # sender's site.
+                # field `member` identifies the sender's connection, and a site gets a
+                # new one whenever it reconnects. It is `connection * num_sites + site`,
+                # so the remainder is the index of the site.
                 sent[f"site {event['member'] % len(sent)}"] += event["num_bytes"]
         note = (
             "Measured at the coordinator: the arrays that it received in training. A "

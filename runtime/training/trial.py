@@ -97,9 +97,10 @@ def prepare_trials(num_devices: int, peers: Peers) -> None:
     """
     if (count := peers.num_processes) > 1:
         share_gpus(peers, num_devices // count)
-    # Each trial sets its own precision later, but `prepare_devices` needs one now. Any
-    # other than bf16 would set a global flag of JAX, which would carry over to all
-    # trials.
+    # Each trial sets its own precision later, but `prepare_devices` needs one now. Only
+    # bf16 leaves JAX's global flags alone. fp64 turns on `jax_enable_x64`, and on an
+    # accelerator both fp32 and fp64 raise `jax_default_matmul_precision`. A flag that
+    # was set here would stay set for all trials.
     prepare_devices(num_devices, precision="bf16", num_processes=count)
 
 
@@ -108,12 +109,13 @@ def run_trial(
 ) -> Outcome:
     """Opens a trial's session and trains it, in the precision of its scheme.
 
-    Whatever is wrong with the trial's settings becomes its outcome. What would end
-    any trial is raised: a signal, a full disk, data that has become unreadable, a bug.
+    Opening a session means loading the scheme's data and model into a `Session`.
+    Whatever is wrong with the trial's settings becomes its outcome. What would end any
+    trial is raised: a signal, a full disk, data that has become unreadable, a bug.
 
     Args:
-        open_trial: A function that returns the session, which may have been opened
-            before.
+        open_trial: A function that returns the session. It may open a new one, or
+            reuse one that the caller kept from an earlier trial.
         until: A function that trains the session as far as it is to go, such as for a
             sweep's next stretch of steps, or until a metric reaches a target.
     """
@@ -127,9 +129,10 @@ def run_trial(
     except Exception as error:
         failure = as_plugin_failure(error)
         # `failure` is set if the error comes from a plugin, which is the user's own
-        # Python code. While the session is being opened, even a file that a plugin
-        # cannot find may be the fault of the trial's settings, which name the files. So
-        # at that stage, any error of a plugin fails only this trial.
+        # Python code. During training, such an error ends the whole command unless
+        # `_blame_settings` accepts it. While the session is being opened, however, it
+        # may come from this trial's settings, as when they name a data file that the
+        # plugin cannot find. So at that stage, it fails only this trial.
         if failure and session is None:
             return Outcome("failed", (), str(failure), type(failure))
         if (outcome := _blame_settings(failure or error)) is None:

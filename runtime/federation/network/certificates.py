@@ -1,7 +1,9 @@
 """Makes and reads keys and X.509 certificates, on the elliptic curve P-256.
 
 A run has two signing keys. The *authority* signs the coordinator's certificate and
-those of the sites, and its public half is the fingerprint in every invitation.
+those of the sites. Every invitation contains the authority's public key, by which a
+site recognizes the coordinator. The code calls that key the *fingerprint*, although it
+is the whole key and not a hash.
 
 The *enrolment key* lets a new site connect before it has a certificate from the
 authority. It is needed because Python's gRPC server cannot make client certificates
@@ -9,8 +11,9 @@ optional. To check those of enrolled sites, it has to demand one of every client
 including a new site. Every invitation has the seed of the enrolment key, with which a
 new site signs a temporary certificate for its own public key. That certificate passes
 the TLS handshake and proves that the site holds its private key. It does not admit the
-site to the run, because names in certificates are never read, and a site is known only
-by the exact certificate that the authority has on its list.
+site to the run. Anyone with an invitation could put another site's name into such a
+certificate, so the coordinator ignores the names in clients' certificates. It admits a
+client only if its exact certificate is in the list of enrolled sites (`authority.py`).
 """
 
 import contextlib

@@ -26,18 +26,29 @@ from diamond.runtime.system.notes import as_warning
 NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
-# A *feed* says how to give a model its input. Its four items are the description of the
-# input for `preprocessing.json`, the function from `x` to logits, an `x` of three
-# random examples on which the converted model is compared with PyTorch, and an example
-# of a scheme's `data` block to show to the user.
+# A *feed* says how to give a model its input. It has four items:
+# - A description of the input, such as an image's size. The import saves it in
+#   `preprocessing.json`, from which training learns how to prepare the data.
+# - The function from `x` to logits.
+# - An `x` of three random examples. The import converts the model to a graph that JAX
+#   runs, and checks on these examples that the graph's logits agree with PyTorch's.
+# - An example of a scheme's `data` block to show to the user.
 Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
 
 
 def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
-    """Returns a folder's model, a description of it, and its `Feed`.
+    """Returns a downloaded model, a description of it, and its `Feed`.
 
     The description names the library, the task, and the tensors that were initialized
-    at random, such as a new output layer. The library's config files are saved in `to`.
+    at random, such as a new output layer.
+
+    Args:
+        folder: The directory with the downloaded model's config and weights.
+        to: The directory that the import writes. The library's config files are saved
+            there.
+        log: Receives warnings.
+        **sizes: The options of `diamondc import`, each a number or None: `classes` of a
+            new output layer, `size` of an image's side, and `length` in tokens.
     """
     config = json.loads((folder / CONFIG).read_bytes())
     if config.get("quantization_config"):
@@ -164,7 +175,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
     x[1, length // 2 + 1 :] = -1
     # The second example is padded, so that the comparison with PyTorch covers padding.
-    # Padding on the right does not move any real token to another position.
+    # It is padded on the right, as Diamond's batches are in training.
     return {"text": {"length": length}}, call, x, data
 
 
@@ -186,8 +197,10 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
     resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]
-    # ConvNeXt's processor enlarges and then crops an image if the model takes fewer
-    # than 384 pixels a side. Otherwise it only resizes the image to a square.
+    # ConvNeXt's processor has a `crop_pct`. If the model takes fewer than 384 pixels a
+    # side, the processor resizes an image's shorter side to the model's size divided by
+    # `crop_pct`, and then crops it to the model's size. Otherwise it only resizes the
+    # image to a square.
     if share := getattr(processor, "crop_pct", None):
         resize = int(resize / share) if resize < 384 else [resize, resize]
     elif model.config.model_type == "levit" and isinstance(resize, int):
