@@ -73,7 +73,8 @@ class ShardLedger:
     def assign(self, ranks: Sequence[int], num_steps: int) -> ShardIdsByRank:
         """Assigns each rank a shard per step, and returns their ids by rank.
 
-        The ranks must have no open assignment. The caller checks `num_remaining`.
+        They are added to any open assignment of the rank, and committed or revoked with
+        it. The caller checks `num_remaining`.
         """
         shard_ids: dict[int, list[int]] = {rank: [] for rank in ranks}
         # Round-robin order gives rank i shard i of each batch if all ranks take part.
@@ -82,9 +83,9 @@ class ShardLedger:
             requeued, fresh = self._requeued_ids[queue], self._fresh_ids[queue]
             shard_ids[rank].append(requeued.popleft() if requeued else next(fresh))
         self._num_assigned += num_steps * len(ranks)
-        assignment = {rank: tuple(ids) for rank, ids in shard_ids.items()}
-        self._uncommitted.update(assignment)
-        return assignment
+        for rank, ids in shard_ids.items():
+            self._uncommitted[rank] = (*self._uncommitted.get(rank, ()), *ids)
+        return {rank: tuple(ids) for rank, ids in shard_ids.items()}
 
     def commit(self, rank: int) -> tuple[int, ...]:
         """Marks the shards assigned to `rank` as trained, and returns their ids."""

@@ -230,7 +230,8 @@ class RoundCoordinator:
         up_to_date = [m for m in self._group if m not in self._late]
         if len(up_to_date) < self._config.num_witnesses:
             return self._reset()
-        self._commit_shards()
+        # A round that ends with the data may have had no exchange. Its shards are not
+        # committed, since a member that is lost now takes those steps with it.
         ranks = self._roster.get_ranks(self._group)
         late = self._roster.get_ranks(m for m in self._group if m in self._late)
         step = self._ledger.step

@@ -221,6 +221,14 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     spares=0,
     min_members=1,
 )
+@example(  # A member is lost with steps of a round that had ended without an exchange.
+    seed=0,
+    deaths=[(2.0, 0), (2.0, 1), (2.0, 2), (44.0, 0), (47.0, 1)],
+    paces={},
+    quorum=None,
+    spares=0,
+    min_members=1,
+)
 @settings(max_examples=200, deadline=None)
 def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
     seed, deaths, paces, quorum, spares, min_members
