@@ -28,7 +28,6 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Linear, Scheme
-from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
@@ -215,11 +214,9 @@ def compile(
         )
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
-    parts = add_imported(
-        scheme, root, UserParts(model, loss, optimizer, metrics, forward)
-    )
-    is_built_in = parts.model is None and not isinstance(scheme.model, PluginModel)
-    if data is None and is_built_in and has_private_files(scheme):
+    parts = UserParts(model, loss, optimizer, metrics, forward)
+    parts = add_imported(scheme, root, parts).with_plugins(scheme)
+    if data is None and parts.model is None and has_private_files(scheme):
         # A built-in model takes its sizes from the data of all sites.
         data, _ = flatten_dataset(open_data(scheme, root), scheme.train.precision)
     examples = Examples(data, shapes, read_batch, template)
