@@ -328,8 +328,17 @@ def _make_opener(
             "--site-data is not built yet for other data than a table with "
             "`partition = files`: omit it, or change the scheme"
         )
-    settings = train.seed, log, scheme.model, train.loss, train.pretrained, partition
-    options = ReadOptions(root, *settings, train.privacy is not None, rules)
+    options = ReadOptions(
+        root,
+        seed=train.seed,
+        log=log,
+        model=scheme.model,
+        loss=train.loss,
+        pretrained=train.pretrained,
+        partition=partition,
+        is_private=train.privacy is not None,
+        rules=rules,
+    )
     return _Opener(scheme, options, limits, descriptions)
 
 

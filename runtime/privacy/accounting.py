@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from scipy.optimize import brentq
 
 from diamond.runtime.failures import SetupError
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.extras import explain_missing_extra
 
 # The search starts from a guess, and changes the logarithm of sigma by `_STRIDE` at a
 # time until it has passed the solution. The number of strides is limited, so that the
@@ -52,13 +52,8 @@ class Mechanism(NamedTuple):
 
 def import_accounting() -> Any:
     """Returns the module `dp_accounting`, or raises `SetupError` if it is missing."""
-    try:
+    with explain_missing_extra("privacy", "`privacy` needs dp-accounting"):
         import dp_accounting
-    except ImportError as error:
-        raise SetupError(
-            "`privacy` needs dp-accounting: install it with "
-            f"`{format_extra_command('privacy')}`"
-        ) from error
     return dp_accounting
 
 

@@ -366,9 +366,17 @@ class _Site:
         self.meter.policies = policies
         check_budgets(scheme, self._run.path, policies, note)
         self._obtain_files(link, scheme)
-        limits = options.root, policies, bool(options.policies)
-        reading = self._tokenizer, options.descriptions, rules
-        setup = SiteSetup(scheme, site, *limits, note, *reading)
+        setup = SiteSetup(
+            scheme,
+            site,
+            options.root,
+            policies,
+            has_own_policy=bool(options.policies),
+            note=note,
+            known_tokenizer=self._tokenizer,
+            descriptions=options.descriptions,
+            rules=rules,
+        )
         mark_masked(self._run.path, is_masked(scheme))
         if is_masked(scheme):
             own = self._file.run, self._run.path, options.policies.values()
