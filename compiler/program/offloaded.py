@@ -1,4 +1,9 @@
-"""The executables of a scheme with `offload`, whose state is partly in host memory."""
+"""The executables of a scheme with `offload`, whose state is partly in host memory.
+
+Such a step is cut into *turns*, each of which has only a part of the state on the
+device. `OffloadedExecutables` runs the optimizer in turns. If the parameters are on
+the host too, `StreamedExecutables` also initializes and evaluates the model in turns.
+"""
 
 from functools import partial
 from typing import Any

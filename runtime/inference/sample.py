@@ -1,4 +1,10 @@
-"""Continues a text, or holds a conversation, with the language model of a run."""
+"""Continues a text, or holds a conversation, with the language model of a run.
+
+Both begin with `_open_model`, which returns the run's model and its tokenizer.
+`sample_text` then yields text as it is sampled, until an end token comes or enough
+tokens are drawn. A `Conversation` keeps the turns so far, and renders them for the
+model with the run's chat template.
+"""
 
 import codecs
 import itertools

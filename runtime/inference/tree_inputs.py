@@ -1,4 +1,10 @@
-"""Passes examples with several arrays to a user-defined model, as its training did."""
+"""Passes examples with several arrays to a user-defined model, as its training did.
+
+A *tree* is a nest of dicts and tuples with arrays as its leaves. If the run has
+recorded where its batches had the model's inputs, `open_like_training` takes the same
+parts of the new examples. `open_tree` passes them to the user's `forward` instead, or
+matches them with the names or the number of the model's arguments.
+"""
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence

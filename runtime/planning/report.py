@@ -1,4 +1,10 @@
-"""Formats the planner's choice and its alternatives, as text and as JSON."""
+"""Formats the planner's choice and its alternatives, as text and as JSON.
+
+`list_rows` picks the candidates that the table shows, beginning with the best of each
+family. `format_report` prints them, with the basis of their predicted steps and the
+reasons why the alternatives lose. `serialize_report` has every candidate that was
+priced.
+"""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,9 @@
-"""Legality rules for row-sparse tables, and for `clicks`, the model that has one."""
+"""Legality rules for row-sparse tables, and for `clicks`, the model that has one.
+
+A step uses only a few rows of a large embedding table, so only those rows need to be
+exchanged and updated. `find_row_exchanges` says whether a scheme's exchanges allow
+that, and `check_rows` refuses the settings that do not work with such a table.
+"""
 
 from collections.abc import Iterator
 from itertools import product
