@@ -1,0 +1,181 @@
+"""Applies the experts of a mixture to the tokens that chose them, and drops no token.
+
+A *choice* is one token's selection of one expert. The T k choices are sorted by expert
+into rows, and each expert's rows are padded with zeros to whole *tiles* of B rows. A
+tile thus belongs to one expert, and is multiplied by that expert's kernel. However the
+router spreads the tokens, E experts need at most E (B - 1) rows of padding, so all
+shapes are known when the program is compiled. B is at most a quarter of an expert's
+mean load, which keeps the padding below a quarter of the work.
+
+`jax.lax.ragged_dot` computes the same product, but on a GPU it compiles to a dense
+product of every row with every expert.
+
+Reference: Gale, Narayanan, Young, Zaharia, "MegaBlocks: efficient sparse training with
+mixture-of-experts", arXiv 2211.15841, 2022.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.custom_derivatives import custom_vjp
+
+from diamond.compiler.compat import is_traced_for_cpu
+from diamond.compiler.parallelism.expert import ExpertSlots
+from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
+
+# An expert with the mean load fills at least this many tiles.
+_MIN_TILES = 4
+# An accelerator multiplies several tiles at once, and copies their kernels for that.
+# The copies have at most this many values, unless one kernel alone has more.
+_MAX_COPIED_VALUES = 2**27
+
+
+class ExpertTiles(NamedTuple):
+    """The choices of T tokens, sorted by expert into tiles of rows.
+
+    Attributes:
+        slots: The row of each choice, and the choice in each row.
+        owners: The expert of each tile, in ascending order. The tiles that no expert
+            needs come last, and have the number of experts as their owner.
+    """
+
+    slots: ExpertSlots
+    owners: jax.Array
+
+    def dispatch(self, tokens: jax.Array) -> jax.Array:
+        """Copies tokens into their rows: `[T, width]` -> `[rows, width]`."""
+        return self.slots.dispatch(tokens).reshape(-1, tokens.shape[1])
+
+    def multiply(
+        self, rows: jax.Array, kernels: jax.Array, *, transposed: bool = False
+    ) -> jax.Array:
+        """Multiplies each row by its expert's kernel: `[rows, m]` -> `[rows, n]`.
+
+        Args:
+            rows: The inputs, in the order of `dispatch`.
+            kernels: `[E, m, n]`, or `[E, n, m]` if they are `transposed`.
+            transposed: Whether a kernel's outputs come first, as they do in PyTorch.
+        """
+        tiles = rows.reshape(len(self.owners), -1, rows.shape[1])
+        y = _multiply(tiles, kernels.astype(rows.dtype), self.owners, transposed)
+        named: jax.Array = checkpoint_name(y.reshape(len(rows), -1), EXPERT_PRODUCT)
+        return named
+
+    def select(self, vectors: jax.Array) -> jax.Array:
+        """Gives each row its expert's bias or the like: `[E, n]` -> `[rows, n]`."""
+        # A vector's gradient sums over all rows of its expert, which needs fp32.
+        of_tiles = jnp.take(widen_to_fp32(vectors), self.owners, axis=0, mode="clip")
+        return jnp.repeat(of_tiles, self.slots.capacity, axis=0).astype(vectors.dtype)
+
+    def combine(self, rows: jax.Array, weights: jax.Array) -> jax.Array:
+        """Adds up each token's rows, by the router's `weights`, `[T, k]`."""
+        return self.slots.combine(rows[None], weights.astype(rows.dtype))
+
+
+def measure_tiles(num_choices: int, num_experts: int) -> tuple[int, int]:
+    """Returns how many tiles hold the choices of any router, and the rows of a tile.
+
+    Example:
+        >>> measure_tiles(4096 * 8, 128), measure_tiles(8, 128)
+        ((640, 64), (8, 1))
+    """
+    size = 2 ** max(0, (num_choices // (_MIN_TILES * num_experts)).bit_length() - 1)
+    # Each expert may leave one tile partly empty, unless a tile is a single row.
+    return -(-num_choices // size) + num_experts * (size > 1), size
+
+
+def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
+    """Assigns a row to each choice, and keeps an expert's choices in their order.
+
+    Args:
+        choices: The experts that each token has selected, `int[T, k]`.
+        num_experts: The number of experts, E.
+
+    Example:
+        >>> tiles = sort_by_expert(jnp.array([[1], [0], [1]]), num_experts=2)
+        >>> rows = tiles.dispatch(jnp.array([[1.0], [2.0], [3.0]]))
+        >>> rows = tiles.multiply(rows, jnp.array([[[10.0]], [[100.0]]]))
+        >>> tiles.combine(rows, jnp.ones((3, 1))).ravel().tolist()
+        [100.0, 20.0, 300.0]
+    """
+    experts = choices.ravel().astype(jnp.int32)
+    num_tiles, size = measure_tiles(len(experts), num_experts)
+    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1)
+    padding = -loads % size
+    places = jnp.arange(len(experts), dtype=jnp.int32)
+    sorted_experts, order = jax.lax.sort((experts, places), num_keys=1)
+    # A sorted choice moves down by the padding of all earlier experts.
+    shifts = jnp.cumsum(padding, dtype=jnp.int32) - padding
+    rows = places + shifts[sorted_experts]
+    row_of_choice = jnp.zeros_like(experts).at[order].set(rows)
+    empty = jnp.full(num_tiles * size, len(experts), jnp.int32)
+    choice_in_row = empty.at[rows].set(order)
+    slots = ExpertSlots(row_of_choice.reshape(choices.shape), choice_in_row, size)
+    # The first row of a tile is empty only if the whole tile is.
+    owners = experts.at[choice_in_row[::size]].get(mode="fill", fill_value=num_experts)
+    return ExpertTiles(slots, owners)
+
+
+@functools.partial(custom_vjp, nondiff_argnums=(3,))
+def _multiply(
+    tiles: jax.Array, kernels: jax.Array, owners: jax.Array, transposed: bool
+) -> jax.Array:
+    """Maps `[tiles, B, m]` to `[tiles, B, n]`, each tile by the kernel of its owner.
+
+    JAX's own derivative of this loop would form a gradient of all kernels for each
+    tile, so the backward pass has loops of its own.
+    """
+    subscripts = "...bm,...nm->...bn" if transposed else "...bm,...mn->...bn"
+
+    def add_tiles(y: jax.Array, index: Any) -> jax.Array:
+        selected = kernels.at[owners[index]].get(mode="clip")
+        return y.at[index].set(jnp.einsum(subscripts, tiles[index], selected))
+
+    shape = (*tiles.shape[:2], kernels.shape[1 if transposed else 2])
+    return _visit_tiles(add_tiles, jnp.zeros(shape, tiles.dtype), owners, kernels)
+
+
+def _multiply_backward(
+    transposed: bool, saved: tuple[jax.Array, ...], cotangent: jax.Array
+) -> tuple[jax.Array, jax.Array, None]:
+    """Returns both gradients. Nothing uses that of frozen kernels, so it never runs."""
+    tiles, kernels, owners = saved
+    left, right = (cotangent, tiles) if transposed else (tiles, cotangent)
+    # An expert's gradient sums over all of its tiles, which needs fp32.
+    zeros = widen_to_fp32(jnp.zeros_like(kernels))
+
+    def add_tiles(total: jax.Array, index: Any) -> jax.Array:
+        operands = "...bm,...bn->...mn", left[index], right[index]
+        product = jnp.einsum(*operands, preferred_element_type=total.dtype)
+        return total.at[owners[index]].add(product, mode="drop")
+
+    gradient = _visit_tiles(add_tiles, zeros, owners, kernels).astype(kernels.dtype)
+    return _multiply(cotangent, kernels, owners, not transposed), gradient, None
+
+
+_multiply.defvjp(lambda *args: (_multiply(*args), args[:3]), _multiply_backward)
+
+
+def _visit_tiles(
+    add_tiles: Callable[[jax.Array, Any], jax.Array],
+    result: jax.Array,
+    owners: jax.Array,
+    kernels: jax.Array,
+) -> jax.Array:
+    """Updates `result` by `add_tiles` for all tiles, given as one index or several."""
+    if is_traced_for_cpu():
+        # A CPU loses nothing by a loop whose length depends on the data, so it stops at
+        # the last tile that is in use.
+        num_used = jnp.sum(owners < len(kernels))
+        return jax.lax.fori_loop(0, num_used, lambda i, y: add_tiles(y, i), result)
+    # A GPU would wait for its host after each turn of such a loop, and one small tile
+    # would leave most of its cores idle. It takes few turns, with many tiles in each.
+    most = max(1, _MAX_COPIED_VALUES * len(kernels) // kernels.size)
+    count = max(n for n in range(1, len(owners) + 1)[:most] if len(owners) % n == 0)
+    turns = jnp.arange(len(owners)).reshape(-1, count)
+    return jax.lax.scan(lambda y, index: (add_tiles(y, index), None), result, turns)[0]
