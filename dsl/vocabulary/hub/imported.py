@@ -6,6 +6,9 @@
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
 
+# This is the format of `graph.json` and `preprocessing.json`. Format 2 names the
+# model's blocks. A folder of format 1 is read as a model without blocks.
+FORMAT = 2
 GRAPH_FILE = "graph.json"
 PREPROCESSING_FILE = "preprocessing.json"
 REQUIRED_FILES = (GRAPH_FILE, PREPROCESSING_FILE, "model.safetensors")

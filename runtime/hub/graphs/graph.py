@@ -56,12 +56,14 @@ class Node(NamedTuple):
             operator with several results, this describes the first.
         place: The line of the user's code that made the call, for error messages. It is
             not stored in files.
+        block: The name of the block whose code made the call, or "" outside blocks.
     """
 
     op: str
     args: Mapping[str, Any]
     batch_dim: int | None = None
     place: str = ""
+    block: str = ""
 
 
 class Input(NamedTuple):
@@ -124,11 +126,15 @@ class TensorSpec(NamedTuple):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class GraphModel:
-    """A model without its weights, whose `graphs` have the keys `train` and `eval`."""
+    """A model without its weights, whose `graphs` have the keys `train` and `eval`.
+
+    `blocks` has the dotted names of its repeated layers, such as `model.layers.0`.
+    """
 
     name: str
     tensors: Mapping[str, TensorSpec]
     graphs: Mapping[str, Graph] = field(default_factory=dict)
+    blocks: tuple[str, ...] = ()
 
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
         """Computes the outputs of a `GraphModule` that holds this model's tensors."""

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.dsl.vocabulary.hub.imported import FORMAT
 from diamond.runtime.hub.graphs.graph import (
     DTYPES,
     KINDS,
@@ -31,7 +32,6 @@ from diamond.runtime.hub.graphs.interpreter import MAX_RANK, MAX_VALUES
 from diamond.runtime.hub.graphs.operators.table import find_call_problem
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
-FORMAT = 1
 MAX_NODES = 100_000
 MAX_TENSORS = 20_000
 MAX_LIST = 4096
@@ -42,12 +42,17 @@ _NAME = re.compile(r"[\w-]{1,100}(\.[\w-]{1,100}){0,31}")
 def format_model(model: GraphModel) -> bytes:
     """Returns the contents of `graph.json`."""
     graphs = {
-        mode: vars(graph) | {"nodes": [node[:3] for node in graph.nodes]}
+        mode: vars(graph) | {"nodes": [*map(_list_fields, graph.nodes)]}
         for mode, graph in model.graphs.items()
     }
     tensors = {name: spec._asdict() for name, spec in model.tensors.items()}
     data = {"format": FORMAT, "name": model.name, "tensors": tensors, "graphs": graphs}
+    data["blocks"] = model.blocks
     return json.dumps(_encode(data), separators=(",", ":")).encode() + b"\n"
+
+
+def _list_fields(node: Node) -> list[Any]:
+    return [*node[:3], *([node.block] if node.block else [])]
 
 
 def _encode(value: Any) -> Any:
@@ -76,7 +81,7 @@ def parse_model(data: bytes) -> GraphModel:
     try:
         top = check_type(dict, parse_json(data))
         version = check_count(top["format"])
-        _require(version == FORMAT, f"it has format {version}: upgrade diamondc")
+        _require(1 <= version <= FORMAT, f"it has format {version}: upgrade diamondc")
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
         # An alias is a further name of a shared tensor. An export writes the tensor
@@ -87,7 +92,11 @@ def parse_model(data: bytes) -> GraphModel:
         _require(len(set(names)) == len(names), "two tensors have the same name")
         _require(set(top["graphs"]) in ({"train", "eval"}, set()), "it lacks a mode")
         graphs = {mode: _read_graph(tensors, **x) for mode, x in top["graphs"].items()}
-        return GraphModel(_read_name(top["name"]), tensors, graphs)
+        blocks = _limit(top["blocks"] if version > 1 else [], MAX_LIST, "blocks")
+        used = {node.block for graph in graphs.values() for node in graph.nodes}
+        _require(used <= {"", *blocks}, "a node belongs to an unknown block")
+        name, *blocks = map(_read_name, (top["name"], *blocks))
+        return GraphModel(name, tensors, graphs, tuple(blocks))
     except (AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"it is malformed: {error!a:.200}") from error
 
@@ -113,9 +122,9 @@ def _read_graph(
         _limit(values, MAX_NODES, kind + "s")
         known |= {Ref(kind, index) for index in range(len(values))}
     read = []
-    for index, (op, args, dim) in enumerate(_limit(nodes, MAX_NODES, "nodes")):
+    for index, (op, args, dim, *block) in enumerate(_limit(nodes, MAX_NODES, "nodes")):
         values = {_read_name(key): _read_argument(x) for key, x in args.items()}
-        read.append(Node(_read_name(op), values, dim and check_count(dim)))
+        read.append(Node(_read_name(op), values, dim and check_count(dim), "", *block))
         if problem := find_call_problem(op, values):
             raise ValueError(problem)
         _require(values.get("dtype") in (None, *DTYPES), "a `dtype` is unknown")

@@ -152,7 +152,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     traced = tracing.trace_model(model.train(), lambda x: [call(x)], inputs)
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
-    preprocessing |= {"format": 1, "classes": expected.shape[-1], **entry}
+    preprocessing |= {"format": imported.FORMAT, "classes": expected.shape[-1], **entry}
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
     safetensors.write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)

@@ -49,6 +49,12 @@ def test_a_graph_survives_its_file_without_the_authors_paths():
         module(np.ones((1, 2), int))
 
 
+def test_a_file_of_format_1_is_a_model_without_blocks():
+    text = TEXT.replace(b'"format":2', b'"format":1').replace(b',"blocks":[]', b"")
+    assert b"blocks" not in text
+    assert format_model(parse_model(text)) == TEXT
+
+
 PARAMETER = '"parameter","role":"","aliases":[],"value":null'
 BUFFER = '"buffer","role":"","aliases":[],"value":["%s",[2],"AAAAAAAAAAA="]'
 PRODUCT = '"mul.Tensor",{"x":{"input":0},"other":{"tensor":"a.b"}}'
@@ -57,7 +63,8 @@ PRODUCT = '"mul.Tensor",{"x":{"input":0},"other":{"tensor":"a.b"}}'
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
-        ('"format":1', '"format":2', "upgrade"),
+        ('"format":2', '"format":3', "upgrade"),
+        ('"max":5},0]', '"max":5},0,"a"]', "unknown block"),
         ("mul.Tensor", "os.system", "`os.system` is not supported"),
         ('"max"', '"out"', "argument `out`"),
         ('{"node":0}', '{"node":1}', "node 1 reads an unknown value"),
