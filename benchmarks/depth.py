@@ -32,7 +32,7 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=3, help="runs of each depth")
     pairs = range(parser.parse_args().pairs)
     os.environ["JAX_PLATFORMS"] = "cpu"
-    os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)  # Every run compiles.
+    os.environ["JAX_ENABLE_COMPILATION_CACHE"] = "0"  # Every run compiles.
     for name, sharing in SHARING.items():
         times = [(_certify(SHALLOW, sharing), _certify(DEEP, sharing)) for _ in pairs]
         shallow, deep = map(statistics.median, zip(*times, strict=True))

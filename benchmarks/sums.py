@@ -102,7 +102,7 @@ class Usage(NamedTuple):
 def measure(command: list[str], folder: Path) -> Usage:
     """Runs a command in `folder` to its end."""
     env = os.environ | {"SPARK_LOCAL_IP": "127.0.0.1", "JAX_PLATFORMS": "cpu"}
-    env.pop("JAX_COMPILATION_CACHE_DIR", None)  # Compilation is part of the start.
+    env["JAX_ENABLE_COMPILATION_CACHE"] = "0"  # Compilation is part of the start.
     start = time.perf_counter()
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as log:
         child = subprocess.Popen(command, cwd=folder, env=env, stdout=out, stderr=log)

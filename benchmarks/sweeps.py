@@ -50,8 +50,8 @@ TRAIN = "train {{ optimizer = adamw(lr = 3e-3); steps = 1M; evaluate = 25; seed 
 
 def call(folder: Path, *arguments: str) -> tuple[float, Any]:
     """Returns the processor time of a whole `diamondc`, and its JSON."""
-    # Users compile every run anew, unless they have set up a cache.
-    env = {k: v for k, v in os.environ.items() if k != "JAX_COMPILATION_CACHE_DIR"}
+    # A search is timed as it runs for the first time, with nothing compiled yet.
+    env = os.environ | {"JAX_ENABLE_COMPILATION_CACHE": "0"}
     command = sys.executable, "-m", "diamond.runtime.cli", *arguments, "--format=json"
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, check=True)

@@ -2,15 +2,14 @@
 
 The compiler inspects and lowers jaxprs with parts of JAX that have no stability
 guarantee. Those uses are collected here, so this is the first file to check when
-upgrading JAX, and `compat_processes.py` the second. Private modules are imported inside
-the functions that need them, so a change in one cannot break unrelated features.
+upgrading JAX, before the other `compat_*.py`. Private modules are imported inside the
+functions that need them, so a change in one cannot break unrelated features.
 """
 
 import contextlib
 import ctypes
 import functools
 import inspect
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, cast
@@ -21,6 +20,7 @@ from jax.extend import core
 from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh
 
+from diamond.compiler.compat_cache import guard_cache
 from diamond.compiler.device_grid import arrange_devices
 from diamond.compiler.row_products import find_faster_product
 
@@ -31,7 +31,6 @@ LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": Tru
 HAS_SLOW_ROW_PRODUCTS = jax.__version_info__ < (0, 11)
 # Values in a step's arguments from which memory matters more than a few page faults.
 _LARGE_STATE = 2**24
-_COLLECTIVE = re.compile(r" (all-[a-z-]+|reduce-scatter|collective-[a-z-]+)\(")
 _promised_kind: ContextVar[str | None] = ContextVar("promised_kind", default=None)
 # Maps the bytes and the mesh axes of an all-gather to a function `(x, dim, is_tiled)`
 # that computes it, or to None for XLA's own.
@@ -50,33 +49,9 @@ def make_mesh(
     `jax.make_mesh` refuses devices of several slices, and XLA takes every CPU or GPU
     machine for one. See `arrange_devices` for the layout and for `by_process`.
     """
-    _guard_compilation_cache()
+    guard_cache()
     grid = arrange_devices(sizes, devices, by_process=by_process)
     return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
-
-
-@functools.cache
-def _guard_compilation_cache() -> None:
-    """Makes JAX's persistent cache miss CPU programs with nested collectives.
-
-    Once read from the cache, such a program no longer orders the collectives of a loop
-    and those outside it. Devices then pair different ones, and overwrite memory.
-    """
-    from jax._src import compilation_cache
-
-    cache: Any = compilation_cache
-    read = cache.get_executable_and_time
-
-    def read_if_safe(key: str, options: Any, backend: Any, *rest: Any) -> Any:
-        executable, seconds = read(key, options, backend, *rest)
-        if executable and backend.platform == "cpu" and options.num_partitions > 1:
-            # The entry computation is printed last.
-            nested = executable.hlo_modules()[0].to_string().rpartition("\nENTRY ")[0]
-            if _COLLECTIVE.search(nested):
-                return None, None
-        return executable, seconds
-
-    cache.get_executable_and_time = read_if_safe
 
 
 def make_abstract_mesh(

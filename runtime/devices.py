@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from diamond.runtime.failures import PeerLostError, SetupError
+from diamond.runtime.storage.program_cache import open_cache
 
 if TYPE_CHECKING:
     import jax
@@ -253,6 +254,9 @@ def prepare_devices(
 
     if force_virtual:
         jax.config.update("jax_platforms", "cpu")
+    else:
+        # A program for a device that is only described could not be loaded again.
+        open_cache()
     # Beside accelerators, one heap for all threads would make the threads that feed the
     # devices wait for each other. The choice cannot be left until the platform is
     # known, since XLA's threads get their heaps while the backend starts.

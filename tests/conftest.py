@@ -62,6 +62,8 @@ if "JAX_COMPILATION_CACHE_DIR" not in os.environ:
     compiled = tempfile.mkdtemp(prefix="diamond-compiled-")
     os.environ["JAX_COMPILATION_CACHE_DIR"] = compiled
     atexit.register(shutil.rmtree, compiled, ignore_errors=True)
+# A command that a test starts without that folder must not write to the user's home.
+os.environ["DIAMONDC_PROGRAM_CACHE_GIB"] = "0"
 
 
 # Tests in the background of a shell ignore SIGINT, and under `nohup` SIGHUP; so

@@ -41,6 +41,7 @@ ROOMS = {
     "compiler": (
         "device_grid",
         "row_products",
+        "compat_cache",
         "compat",
         "compat_processes",
         "collector",
@@ -251,6 +252,16 @@ def test_the_language_imports_nothing_heavy():
 def test_every_term_that_is_built_is_at_hand_in_python(family):
     for row in FAMILIES[family]:
         assert hasattr(diamond, row.term.__name__), row
+
+
+def test_scipy_is_imported_only_where_it_is_called():
+    # It takes a tenth of a start from the cache of compiled programs.
+    for path in (path for name in ORDER for path in (ROOT / name).rglob("*.py")):
+        for node in parse_imports(path):
+            names = [getattr(node, "module", None) or x.name for x in node.names]
+            assert node.col_offset or not names[0].startswith(("scipy", "sklearn")), (
+                path
+            )
 
 
 def test_training_and_serving_need_no_extra_but_their_own():

@@ -17,6 +17,8 @@ from docs.generate.markdown import Cells, escape, format_page, table
 VARIABLES = {
     "DIAMONDC_TRACEBACKS": "If set, the tracebacks of library threads are shown.",
     "DIAMONDC_DATA_CACHE_GIB": "Limits the cache of data from buckets; by default 50.",
+    "DIAMONDC_PROGRAM_CACHE_GIB": "Limits the cache of compiled programs; by default "
+    "1, and 0 turns it off.",
     "DIAMOND_ATTENTION": "`blockwise` turns the fused kernels of attention off.",
     "XDG_CACHE_HOME": "Holds the caches, in `diamondc/`; by default `~/.cache`.",
     "NO_COLOR": "If set, output has no colours.",

@@ -17,6 +17,7 @@ from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_write_errors, print_note
 from diamond.runtime.cli.tracebacks import capture_tracebacks
 from diamond.runtime.failures import PeerLostError
+from diamond.runtime.storage.program_cache import allow_cache
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
 
@@ -43,6 +44,10 @@ Exit codes:
 \b
 Set the variable DIAMONDC_TRACEBACKS to see the tracebacks of library threads, which are
 otherwise summarized in one line.
+
+\b
+Commands keep compiled programs in ~/.cache/diamondc/programs, unless they run under
+--policy or in several processes. DIAMONDC_PROGRAM_CACHE_GIB=0 turns that off.
 
 \b
 Completion in the shell, for bash, zsh or fish:
@@ -114,6 +119,10 @@ def main() -> None:
     """Runs `diamondc` on `sys.argv` and exits the process."""
     if sys.stderr:  # None if the process was started with stderr closed.
         sys.stderr = ignore_write_errors(sys.stderr)
+    # A worker of `launch` runs the user's own script, or may be under a policy that
+    # only the launcher has loaded, so it keeps no compiled programs.
+    if set(sys.argv[1:2]).isdisjoint(LazyGroup.INTERNAL_COMMANDS):
+        allow_cache(print_note)
     tracebacks = capture_tracebacks()
     exit_code = run_guarded(diamondc, sys.argv[1:], tracebacks)
     if tracebacks and not exit_code:  # A failure has already been reported.

@@ -14,6 +14,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.cli.output import print_diagnostics
 from diamond.runtime.failures import SetupError
+from diamond.runtime.storage.program_cache import allow_cache
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -56,12 +57,16 @@ def load_scheme(
 def load_policy(file: str | None) -> Policy | None:
     """Loads the `policy` block of `file`, or returns None if `file` is None.
 
+    A command under a policy keeps no compiled programs in the user's cache, because
+    their constants may come from the site's data.
+
     Raises:
         SchemeError: If the file is unreadable or invalid.
         SetupError: If the file has no `policy` block.
     """
     if file is None:
         return None
+    allow_cache(None)
     scheme, _ = load_scheme(file, ())
     if scheme.policy is None:
         raise SetupError(

@@ -9,9 +9,6 @@ import statistics
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-# JAX depends on SciPy.
-from scipy.special import stdtrit
-
 CONFIDENCE = 0.95
 # A smaller ratio of times is never called a difference: step times are estimates, and
 # no spread over seeds shows their error.
@@ -39,6 +36,9 @@ def estimate_mean(values: Sequence[float], confidence: float = CONFIDENCE) -> In
         return Interval(*[values[0]] * (1 if len(values) == 1 else 3))
     if min(values) <= 0:  # E.g. bytes, if one seed arrives before the first exchange.
         return Interval(statistics.fmean(values))
+    # SciPy is slow to import, and several commands need only this module's constants.
+    from scipy.special import stdtrit
+
     logs = [math.log(value) for value in values]
     mean, error = statistics.fmean(logs), statistics.stdev(logs) / len(logs) ** 0.5
     radius = float(stdtrit(len(logs) - 1, (1 + confidence) / 2)) * error

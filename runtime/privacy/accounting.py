@@ -14,8 +14,6 @@ import functools
 import math
 from typing import Any, NamedTuple
 
-from scipy.optimize import brentq
-
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import explain_missing_extra
 
@@ -91,6 +89,8 @@ def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float
         >>> round(calibrate_sigma(Mechanism(1437, 128, 179, 300), 2.748, 1e-5), 2)
         2.5
     """
+    from scipy.optimize import brentq  # SciPy is slow to import.
+
     # If a row's chance of ever being sampled is below `delta`, the guarantee formally
     # holds without any noise, although the rows that are sampled are then exposed. So
     # the noise is calibrated for `strict`, a delta well below that chance. A smaller

@@ -23,7 +23,6 @@ from typing import Any
 import jax
 import numpy as np
 from jax.interpreters.partial_eval import dce_jaxpr
-from scipy.special import ndtri
 
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
@@ -44,6 +43,7 @@ from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten, walk
 def sample_normal(key: Array, size: int) -> Vector:
     """Returns `size` standard normal samples z(key), from a library's ChaCha20."""
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
+    from scipy.special import ndtri  # SciPy is slow to import.
 
     cipher = Cipher(algorithms.ChaCha20(key.astype("<u4").tobytes(), bytes(16)), None)
     stream = cipher.encryptor().update(bytes(64 * -(-size // 8)))

@@ -9,6 +9,8 @@ import atexit
 import contextlib
 import os
 import tempfile
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 # These words and the path of a log make the note that points a user to it.
@@ -17,6 +19,8 @@ NOTE = "the native log is in "
 # ignores the signals that ask a run to stop. A scheduler such as Slurm sends those to
 # every process of a job, and the script must outlive the process whose log it deletes.
 _DELETE_IF_EMPTY = 'trap "" INT TERM HUP USR1; read -r _; [ -s "$0" ] || rm -f "$0"'
+# Two threads that redirected stderr at once could restore it in the wrong order.
+_REDIRECTING = threading.Lock()
 
 
 def keep_fatal_messages() -> None:
@@ -62,6 +66,23 @@ def redirect_stderr() -> Path:
     log = Path(name)
     atexit.register(log.unlink, missing_ok=True)
     return log
+
+
+@contextlib.contextmanager
+def drop_lines(phrase: bytes) -> Iterator[None]:
+    """Holds stderr back during a short block, and omits the lines with `phrase`."""
+    with (
+        _REDIRECTING,
+        tempfile.TemporaryFile() as held,
+        os.fdopen(os.dup(2), "wb") as out,
+    ):
+        os.dup2(held.fileno(), 2)
+        try:
+            yield
+        finally:
+            os.dup2(out.fileno(), 2)
+            held.seek(0)
+            out.writelines(line for line in held if phrase not in line)
 
 
 def recover(log: Path) -> str:

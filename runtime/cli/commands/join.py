@@ -200,7 +200,7 @@ def join(
     # stop signal ends it at once, without a checkpoint.
     stopping = raise_on_stop_signals("stopped; the same command joins again")
     try:
-        with stopping, keep_compiled(join_options.run_dir):
+        with stopping, keep_compiled(join_options.run_dir, print_note):
             result, num_bytes = join_study(invitation, name, join_options, progress)
     except DeclinedError:
         if not dry_run:

@@ -13,6 +13,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.site_data import site_data
+from diamond.runtime.storage.program_cache import open_cache
 
 
 @click.command(
@@ -69,6 +70,7 @@ def predict(
     from diamond.runtime.inference import prediction_files
     from diamond.runtime.inference.predict import predict_examples
 
+    open_cache()
     prediction_files.check_destination(to, inputs, ids)
     own = descriptions(0) if descriptions else None
     arrays = predict_examples(run, inputs, ids=ids, log=print_note, description=own)

@@ -14,6 +14,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.storage.program_cache import open_cache
 
 
 @click.command(
@@ -74,6 +75,7 @@ def sample(
     from diamond.runtime.inference.decoders import Sampling
     from diamond.runtime.inference.sample import Conversation, sample_text
 
+    open_cache()
     if chat:
         conversation = Conversation(run, system, print_note)
         for turn in _read_turns() if prompt is None else [prompt]:

@@ -13,7 +13,7 @@ import sys, jax, pathlib
 from diamond.runtime.federation.site.compilation_cache import keep_compiled
 
 jax.monitoring.register_event_listener(lambda event, **_: print(event))
-with keep_compiled(pathlib.Path("run")):
+with keep_compiled(pathlib.Path("run"), print):
     assert jax.jit(lambda x: x * 3)(1.0) == 3
     if sys.argv[1] == "stop":
         sys.exit()
@@ -22,7 +22,7 @@ with keep_compiled(pathlib.Path("run")):
 
 @pytest.fixture
 def run(tmp_path):
-    env = {k: v for k, v in environment().items() if "COMPILATION_CACHE" not in k}
+    env = {k: v for k, v in environment().items() if "_CACHE" not in k}
 
     def run(how, caches=tmp_path, folder=tmp_path):
         return subprocess.check_output(
