@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary.base.arguments import Field, Unlisted, list_fields
 from diamond.dsl.vocabulary.base.check_value import describe_expected
 from diamond.dsl.vocabulary.base.units import QUANTITIES, UNITS
 from diamond.dsl.vocabulary.optax.signatures import (
+    COUPLED_DECAY,
     OPTIMIZERS,
     SCHEDULES,
     Parameter,
@@ -306,7 +307,9 @@ def _optimizers() -> str:
     return (
         f"## {heading}\n\n{place} The names and arguments are those of "
         f"[optax]({OPTAX}/optimizers.html) and [`optax.contrib`]({OPTAX}/contrib.html),"
-        f" with `lr` for `learning_rate`:\n\n{_list_names(OPTIMIZERS)}"
+        f" with `lr` for `learning_rate`:\n\n{_list_names(OPTIMIZERS)}\n\n"
+        f"{join_words(COUPLED_DECAY, 'and')} also take `weight_decay`. As in PyTorch, "
+        "that multiple of the weights is added to the gradient, after any clipping."
     )
 
 

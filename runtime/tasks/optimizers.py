@@ -22,6 +22,7 @@ from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Numbers
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import (
+    COUPLED_DECAY,
     OPTIMIZERS,
     SCHEDULES,
     Signature,
@@ -223,10 +224,29 @@ def _call_factory(
             return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
         if call.name == "muon":
             return muon(**arguments, **extras)
+        if call.name in COUPLED_DECAY and "weight_decay" in arguments:
+            decay = arguments.pop("weight_decay")
+            return _couple_decay(getattr(optax, call.name)(**arguments), decay)
         module = contrib if signature.module == "optax.contrib" else optax
         return getattr(module, call.name)(**arguments, **extras)
     except (TypeError, ValueError) as error:
         raise ValueError(f"`{call.name}` cannot be built: {error}") from error
+
+
+def _couple_decay(
+    optimizer: optax.GradientTransformation, decay: Any
+) -> optax.GradientTransformation:
+    """Adds `decay` times the weights to the gradients that `optimizer` gets.
+
+    `optax.chain` would nest the optimizer's state in another. Here the state keeps its
+    structure, and a checkpoint thus has the same arrays with and without a decay.
+    """
+
+    def update(gradients: Any, state: optax.OptState, params: Any = None) -> Any:
+        decayed = jax.tree.map(lambda g, w: g + decay * w, gradients, params)
+        return optimizer.update(decayed, state, params)
+
+    return optax.GradientTransformation(optimizer.init, update)
 
 
 def warmup_cosine(

@@ -21,11 +21,13 @@ ADAM_OPTIMIZERS = ("adam", "adamw")
 UNSUPPORTED_ADAM_ARGUMENTS = {
     "nesterov": "its update also needs the gradient, but `onebit` only sends momenta",
     "mu_dtype": "`onebit` sends Adam's momentum in the dtype of the parameters",
+    "weight_decay": "`adam` adds it to the momentum that `onebit` has already sent, "
+    "which `adamw` does not",
 }
 
 
 def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
-    """Requires Adam or AdamW, without Nesterov momentum or a custom `mu_dtype`."""
+    """Requires Adam or AdamW, without any of `UNSUPPORTED_ADAM_ARGUMENTS`."""
     optimizer = scheme.train.optimizer
     if find_signature(optimizer.name) is None:  # Reported by `check_optimizer_call`.
         return
@@ -34,6 +36,8 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
         for name, value in optimizer.arguments
         if name in UNSUPPORTED_ADAM_ARGUMENTS and value
     }
+    if optimizer.name == "adamw":  # Its decay does not pass through the momentum.
+        unsupported_arguments.pop("weight_decay", None)
     for codec, _ in iter_phases(scheme, OneBit):
         if optimizer.name not in ADAM_OPTIMIZERS:
             yield Finding(
@@ -57,7 +61,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"`{optimizer.name}` without `{name}`",
                 help=f"remove `{name}`, or use `sign` for compression",
                 labels=(codec.label,),
-                is_unbuilt=name == "mu_dtype",
+                is_unbuilt=name != "nesterov",
             )
 
 

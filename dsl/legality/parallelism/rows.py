@@ -31,8 +31,13 @@ from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
-# The optimizers that can skip rows, each unless it has the argument.
-_SPARSE = {"sgd": "momentum", "adagrad": "", "adam": "", "muon": "adam_weight_decay"}
+# These optimizers can skip rows, each unless one of the listed arguments is set.
+_SPARSE = {
+    "sgd": ("momentum", "weight_decay"),
+    "adagrad": (),
+    "adam": ("weight_decay",),
+    "muon": ("adam_weight_decay",),
+}
 OPTIMIZER_ADVICE = (
     "use `adagrad`, `sgd` without momentum, or `adam`, which becomes lazy Adam; for "
     'the tables alone, `groups = [group(paths = ["*embedding"], optimizer = '
@@ -112,8 +117,9 @@ def _iter_conflicts(
             whole["train", name] = f"`{name}`"
     for place, name in whole.items() if rows.store == "host" else ():
         yield place, name, "`store = host` keeps tables off devices", "remove `store`"
-    argument = _SPARSE.get(optimizer.name)
-    moves_all = argument is None or dict(optimizer.arguments).get(argument)
+    given = dict(optimizer.arguments)
+    argument = next(filter(given.get, _SPARSE.get(optimizer.name, ())), None)
+    moves_all = optimizer.name not in _SPARSE or argument
     # Otherwise only the built model and optimizer tell; see `check_row_updates`.
     is_known = not (train.groups or train.adapt or is_own_optimizer(optimizer.name))
     if moves_all and is_known and find_row_exchanges(scheme) is not None:

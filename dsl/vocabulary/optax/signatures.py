@@ -20,6 +20,10 @@ ParameterKind = Literal["number", "integer", "boolean", "string", "schedule"]
 PYTHON_TYPES = {"integer": int, "boolean": bool, "string": str}
 # Short keywords that the language accepts in addition to optax's.
 ALIASES = {"learning_rate": "lr"}
+# These optimizers take a `weight_decay` that optax does not give them. As in PyTorch,
+# it is *coupled*: that multiple of the weights is added to the gradient, and so passes
+# through the momentum. The decay of `adamw` shrinks the weights directly instead.
+COUPLED_DECAY = ("adam", "rmsprop", "sgd")
 
 
 @record
@@ -99,6 +103,8 @@ def _parse_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, 
             )
             for name, (kind, *default) in arguments.items()
         ]
+        if function in COUPLED_DECAY:
+            parameters.append(Parameter("weight_decay", "number"))
         signatures.append(Signature(function, tuple(parameters), module))
     return tuple(signatures)
 

@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 
 from diamond.dsl.legality import check_legality
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     AllReduce,
     Bmuf,
@@ -200,6 +201,21 @@ def test_onebit_needs_the_plain_adam(
     [finding] = check_legality(scheme(value))
     assert (finding.code, finding.path) == ("D080", ("train", "optimizer", name))
     assert check_legality(scheme(plain)) == ()
+
+
+def test_a_coupled_decay_suits_neither_onebit_nor_rows() -> None:
+    def decay(name: str) -> Call:
+        return Call(name, (("lr", 0.1), ("weight_decay", 0.1)))
+
+    assert errors(axes(form(OneBit()), optimizer=decay("adam"))) == ["D080"]
+    assert errors(axes(form(OneBit()), optimizer=decay("adamw"))) == []
+    scheme, _ = load_text("mesh { a = 2 }; parallelism { rows over a }")
+    for name in ("sgd", "adam"):
+        train = dataclasses.replace(scheme.train, optimizer=decay(name))
+        [finding] = check_legality(dataclasses.replace(scheme, train=train))
+        assert finding.message.startswith(
+            "`weight_decay` cannot be combined with `rows"
+        )
 
 
 def test_a_server_needs_an_optimizer_that_is_elementwise() -> None:

@@ -13,6 +13,7 @@ import pytest
 from optax import contrib
 
 from diamond.dsl.vocabulary.optax.signatures import (
+    COUPLED_DECAY,
     OPTIMIZERS,
     SCHEDULES,
     Parameter,
@@ -243,3 +244,13 @@ def test_names_are_unique() -> None:
     for row in BY_NAME.values():
         names = [n for p in row.parameters for n in (p.name, p.alias) if n]
         assert len(set(names)) == len(names)
+
+
+@pytest.mark.parametrize("name", COUPLED_DECAY)
+def test_a_coupled_decay_is_the_gradient_of_a_penalty(name: str) -> None:
+    plain = build_optimizer(Call(name, (("lr", 0.1),)), 1)
+    decayed = build_optimizer(Call(name, (("lr", 0.1), ("weight_decay", 0.5))), 1)
+    weights, state = jnp.array([4.0, -2.0]), plain.init(jnp.zeros(2))
+    found = decayed.update(jnp.array([-1.0, 0.5]), state, weights)
+    expected = plain.update(jnp.array([1.0, -0.5]), state, weights)
+    jax.tree.map(np.testing.assert_array_equal, found, expected)
