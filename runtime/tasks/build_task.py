@@ -43,7 +43,6 @@ from diamond.runtime.models.factored_logits import FactoredLogits, TargetLogits
 from diamond.runtime.models.mixture import apply_with_metrics, prepare_evaluation
 from diamond.runtime.tasks.block_use import route_blocks
 from diamond.runtime.tasks.losses import (
-    LossFn,
     apply_example_weights,
     make_example_losses,
 )
@@ -57,9 +56,9 @@ from diamond.runtime.tasks.metrics import (
 )
 from diamond.runtime.tasks.objective import Objective
 from diamond.runtime.tasks.precision import (
+    PrecisionCasts,
     check_dtypes,
     loss_in_bf16,
-    make_precision_casts,
     widen_init,
     widen_to_fp64,
 )
@@ -116,10 +115,10 @@ def build_task(
         optimizer_traits=traits,
     )
     if not objective.accepts_shards:
-        return _add_user_loss(task, train, model, objective.loss(UNSHARDED))
+        return _add_user_loss(task, train, model, objective)
     if train.precision == "bf16":
         task = task._replace(module=lambda tree: merge(objective.casts.params(tree)))
-    return _add_scheme_loss(task, train, model, inputs)
+    return _add_scheme_loss(task, train, model, inputs, objective.casts)
 
 
 def _select_shard(model: FunctionalModule, axes: ModelAxes) -> FunctionalModule:
@@ -146,11 +145,15 @@ def _make_training_loss(
 
 
 def _add_scheme_loss(
-    task: Task, train: Train, model: FunctionalModule, inputs: Template
+    task: Task,
+    train: Train,
+    model: FunctionalModule,
+    inputs: Template,
+    casts: PrecisionCasts,
 ) -> Task:
     check_metrics(train)
     example_losses = make_example_losses(drop_z_loss(train.loss))
-    loss, casts = task.loss, make_precision_casts(train.precision)
+    loss = task.loss
     are_logits = isinstance(train.loss, CrossEntropy)
     # `report_means` derives the perplexity, whereas other metrics need all outputs.
     may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)
@@ -158,7 +161,7 @@ def _add_scheme_loss(
     def apply(
         params: Params, batch: Batch, may_factor: bool = False
     ) -> tuple[Any, dict[str, jax.Array]]:
-        params, x = casts.params((params, unflatten_batch(inputs, batch)))
+        params, x = casts.params(params), casts.inputs(unflatten_batch(inputs, batch))
         return apply_with_metrics(_merge_measured(model, params), x, may_factor)
 
     def predict(params: Params, batch: Batch) -> Any:
@@ -226,13 +229,15 @@ def _add_scheme_loss(
 
 
 def _add_user_loss(
-    task: Task, train: Train, model: FunctionalModule, user_loss: LossFn
+    task: Task, train: Train, model: FunctionalModule, objective: Objective
 ) -> Task:
+    user_loss, casts = objective.loss(UNSHARDED), objective.casts
+
     def loss(params: Params, batch: Batch) -> Any:
         batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
         return user_loss(prepare_evaluation(_merge_measured(model, params)), batch)
 
-    training_loss = loss_in_bf16(loss) if train.precision == "bf16" else loss
+    training_loss = loss_in_bf16(loss, casts) if train.precision == "bf16" else loss
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         # `add_evaluation` replaces this once it is known what the loss returns.

@@ -12,13 +12,14 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+from flax import nnx
 
-from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.task import ROUTING_GROUPS, Batch, add_penalty
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.models import ModuleFactory
 from diamond.runtime.models.mixture import MixtureModule, apply_with_penalty
 from diamond.runtime.tasks.loss_probe import ModelCall, ModelProbe
 from diamond.runtime.tasks.losses import (
@@ -92,6 +93,7 @@ def make_objective(
     loss: LossFn | None,
     inputs: Template = "x",
     num_outputs: int | None = None,
+    model: nnx.Module | ModuleFactory | None = None,
 ) -> Objective:
     """Returns the objective of the user's `loss`, or else of the built-in `train.loss`.
 
@@ -101,22 +103,20 @@ def make_objective(
         inputs: The arrays of a batch that `train.loss` passes to the model.
         num_outputs: Output width of the unsharded model, if tensor parallelism may
             split the outputs among devices.
+        model: The user's model, if any. One from PyTorch rounds its inputs itself.
     """
-    casts = make_precision_casts(train.precision)
+    casts = make_precision_casts(train.precision, model)
     if loss is not None:
         # Diamond cannot tell which arrays of a batch a user's loss takes as inputs and
-        # which as targets, so all floating-point arrays are rounded to bf16, even the
-        # targets.
-        if train.precision == "bf16":
-            casts = casts._replace(batch=round_to_bf16)
-        return Objective(lambda axes: loss, casts)
+        # which as targets, so all arrays are converted like inputs, even the targets.
+        return Objective(lambda axes: loss, casts._replace(batch=casts.inputs))
 
     def make_loss(axes: ModelAxes) -> LossFn:
         example_losses = make_example_losses(train.loss, num_outputs, axes.tensor)
 
         def compute(model: Any, batch: Batch) -> Any:
             x = unflatten_batch(inputs, batch)
-            outputs = model(casts.params(x))
+            outputs = model(casts.inputs(x))
             losses = example_losses(outputs, batch["y"])
             return reduce_losses(apply_example_weights(losses, batch))
 

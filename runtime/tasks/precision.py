@@ -2,16 +2,19 @@
 
 * `fp32` needs no casts.
 * `bf16` is mixed precision. Parameters are stored in float32 and rounded to bfloat16,
-  along with the inputs, for each forward pass. The loss is returned in float32.
+  along with the inputs, for each forward pass. The loss is returned in float32. A
+  PyTorch model gets its inputs and buffers in float32, and rounds values only where
+  they enter a product, as it would under `autocast`.
 * `fp64` promotes parameters and batches, and requires `jax_enable_x64`.
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from flax import nnx
 
 from diamond.compiler.parallelism.layers.precision import (
     cast_floats,
@@ -20,7 +23,8 @@ from diamond.compiler.parallelism.layers.precision import (
 )
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch, Params, split_aux
-from diamond.runtime.models import FunctionalModule
+from diamond.runtime.models import FunctionalModule, ModuleFactory
+from diamond.runtime.tasks.tracing import inspect_module
 
 # Parameter dtypes that a model may be constructed with, the preferred one first.
 PARAMETER_DTYPES = {
@@ -34,26 +38,58 @@ class PrecisionCasts(NamedTuple):
     """The dtype conversions around a forward pass.
 
     Attributes:
-        params: Converts stored parameters, or inputs, to the compute dtype.
+        params: Converts stored parameters to the compute dtype.
+        inputs: Converts the arrays that a built-in loss passes to the model.
         batch: Converts a batch before it is passed to the loss.
         loss: Converts the loss value to the reported dtype.
     """
 
     params: Callable[[Params], Params]
+    inputs: Callable[[Any], Any]
     batch: Callable[[Batch], Batch]
     loss: Callable[[jax.Array], jax.Array]
 
 
-def make_precision_casts(precision: str) -> PrecisionCasts:
-    """Returns the casts that a precision requires. A batch is never rounded."""
+def make_precision_casts(
+    precision: str, model: nnx.Module | ModuleFactory | None = None
+) -> PrecisionCasts:
+    """Returns the casts that a precision requires. A batch is never rounded.
+
+    `model` is the user's model, or None for a built-in one.
+    """
 
     def identity(value: Any) -> Any:
         return value
 
-    if precision == "bf16":
-        return PrecisionCasts(round_to_bf16, identity, widen_to_fp32)
-    widen = widen_to_fp64 if precision == "fp64" else identity
-    return PrecisionCasts(widen, widen, identity)
+    if precision != "bf16":
+        widen = widen_to_fp64 if precision == "fp64" else identity
+        return PrecisionCasts(widen, widen, widen, identity)
+    buffers = None if model is None else inspect_module(model, _list_torch_buffers)
+    if buffers is None:
+        return PrecisionCasts(round_to_bf16, round_to_bf16, identity, widen_to_fp32)
+
+    # An evaluation passes the buffers in one tree with the parameters. A buffer may
+    # hold the mean of a column of years, which must stay as exact as the years
+    # themselves.
+    def round_param(path: tuple[Any, ...], x: jax.Array) -> Any:
+        names = _drop_indices(key.key for key in path)
+        return x if names in buffers else round_to_bf16(x)
+
+    round_params = functools.partial(jax.tree.map_with_path, round_param)
+    return PrecisionCasts(round_params, identity, identity, widen_to_fp32)
+
+
+def _list_torch_buffers(module: nnx.Module) -> set[tuple[str, ...]] | None:
+    """Returns the paths of a PyTorch model's buffers, and None for any other model."""
+    if not hasattr(module, "graph_model"):
+        return None
+    nodes = nnx.iter_graph(module)
+    return {_drop_indices(path) for path, x in nodes if isinstance(x, nnx.BatchStat)}
+
+
+def _drop_indices(path: Iterable[Any]) -> tuple[str, ...]:
+    """Removes the numbers from a path, since a pipeline stacks its numbered blocks."""
+    return tuple(name for name in map(str, path) if not name.isdigit())
 
 
 def check_dtypes(model: FunctionalModule, precision: str) -> None:
@@ -85,11 +121,13 @@ def widen_init(
     return init
 
 
-def loss_in_bf16(fp32_loss: Callable[[Params, Batch], Any]) -> Callable[..., Any]:
-    """Wraps a user-defined loss to round parameters and batches to bf16."""
+def loss_in_bf16(
+    fp32_loss: Callable[[Params, Batch], Any], casts: PrecisionCasts
+) -> Callable[..., Any]:
+    """Wraps a user-defined loss to round parameters and batches as `casts` say."""
 
     def loss(params: Params, batch: Batch) -> Any:
-        output = fp32_loss(round_to_bf16(params), round_to_bf16(batch))
+        output = fp32_loss(casts.params(params), casts.batch(batch))
         value, aux = split_aux(output)
         if isinstance(value, Mean):
             # The weight may be a large count, which bf16 cannot hold exactly.

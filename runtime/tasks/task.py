@@ -101,7 +101,7 @@ def make_task(
             scheme, pipeline, model, loss, optimizer, shapes, inputs
         )
     else:
-        objective = make_objective(scheme.train, loss, inputs)
+        objective = make_objective(scheme.train, loss, inputs, model=model)
         task = build_task(
             scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
         )
@@ -147,7 +147,7 @@ def _make_pipeline_task(
             "stages a checkpoint would be read: remove `model` from the scheme"
         )
     stacked = with_stacked_blocks(module.full, order)
-    objective = make_objective(train, loss, inputs)
+    objective = make_objective(train, loss, inputs, model=model)
     stages = make_stages(module, objective.casts)
     stacked = expose_blocks(stacked, stages)
     task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
