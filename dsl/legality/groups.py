@@ -84,6 +84,10 @@ def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
                 shown = format_names(names, similar_to=pattern) if names else "none"
                 where = ("train", "adapt", "targets", str(position))
                 advice = f"layers with a `kernel` or a `weight`: {shown}"
+                # `peft` matches the end of a layer's name, which it writes with dots.
+                longer = f"*/{pattern.replace('.', '/')}"
+                if any(is_target(f"{name}/", [longer]) for name in names):
+                    advice = f'a pattern matches the whole path, so write "{longer}"'
                 yield Finding("D088", message, where, help=advice)
     for index, group in enumerate(train.groups):
         for position, pattern in enumerate(group.paths):

@@ -9,9 +9,10 @@ and slow to import, so it is imported only where a part may need it.
 import dis
 import functools
 import inspect
+import re
 import sys
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -20,13 +21,16 @@ import numpy as np
 from flax import nnx
 
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
 from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.dsl.vocabulary.queries.groups import find_group, is_target
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.module import GraphModule
@@ -91,6 +95,8 @@ def convert_for_training(
         packages = _list_packages(code)
         uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
         is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
+    if is_imported:
+        _warn_of_unadapted(model.graph_model.tensors, scheme.train)
     if not (is_live or is_torch_loss):
         return parts
     from diamond.runtime.hub import torch_parts
@@ -109,12 +115,36 @@ def convert_for_training(
             has_images=has_images and not is_torch_loss,
             wants_logits=loss is None or is_torch_module(loss),
         )
+        _warn_of_unadapted(model.graph_model.tensors, scheme.train)
     functions: dict[str, Any] = {
         name: torch_parts.TorchLoss(function, source, has_images=has_images)
         for name, function in (("loss", loss), ("forward", parts.forward))
         if is_torch_loss and function is not None
     }
     return replace(parts, model=model, **functions)
+
+
+def _warn_of_unadapted(names: Iterable[str], train: Train) -> None:
+    """Warns of matrices that LoRA leaves frozen, although it targets their layer.
+
+    An adapter attaches to a layer's `weight`. PyTorch's attention and recurrent layers
+    have several matrices under other names.
+    """
+    if train.adapt is None:
+        return
+    missed, targets = [], train.adapt.targets or ["*"]
+    for path in (name.replace(".", "/") for name in names):
+        if match := re.fullmatch(r"(.*/|)(\w+_proj_weight|weight_[ih]h\w*)", path):
+            layers = match[1], f"{match[1]}out_proj/"
+            is_meant = any(is_target(layer, targets) for layer in layers)
+            missed += [path] * (is_meant and not find_group(train, path).paths)
+    if missed:
+        name = missed[0].rpartition("/")[2]
+        warn_user(
+            "`lora` cannot adapt the queries, keys and values of `MultiheadAttention`, "
+            f"or a recurrent layer, so it freezes {format_names(missed)}: to train "
+            f'them whole, add `groups = [group(paths = ["*{name}"])]`'
+        )
 
 
 def _list_packages(function: Any) -> set[str]:
