@@ -86,6 +86,29 @@ def fold_name(name: str) -> str:
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
+def order_classes(names: Sequence[str], head_labels: Sequence[str]) -> list[str]:
+    """Orders sorted class names so that each gets its own output of a pretrained head.
+
+    `head_labels` name the head's outputs, and are compared by `fold_name`. Names that
+    the head does not know take its remaining outputs in turn. If it knows them all, the
+    remaining outputs keep their labels, as classes without examples.
+
+    Example:
+        >>> order_classes(["high", "low"], ["LOW", "MEDIUM", "HIGH"])
+        ['low', 'MEDIUM', 'high']
+        >>> order_classes(["bad", "positive"], ["positive", "negative"])
+        ['positive', 'bad']
+    """
+    spellings = {fold_name(name): name for name in names}
+    known = [spellings.pop(fold_name(label), None) for label in head_labels]
+    unknown = sorted({*names}.difference(known))
+    if unknown and len(names) != len(head_labels):
+        return list(names)
+    rest = iter(unknown)
+    pairs = zip(known, head_labels, strict=True)
+    return [name or next(rest, label) for name, label in pairs]
+
+
 def check_batch_size(batch_size: int, num_examples: int, note: str = "") -> None:
     """Raises `DataError` if the training examples cannot fill a batch."""
     if batch_size == 1 and not num_examples:

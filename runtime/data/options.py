@@ -39,6 +39,8 @@ class ReadOptions:
             (`old_formats.py`).
         framing: How an imported model needs its images resized and cropped. It replaces
             the `size` in the settings of images.
+        head_labels: The names that an imported model's own head has for its outputs.
+            Classes of images are numbered like them.
         lacks_weights: Whether zeros take the place of the weights in the directory of
             a pretrained transformer, for a session that is never trained.
     """
@@ -55,3 +57,4 @@ class ReadOptions:
     framing: Framing | None = None
     lacks_weights: bool = False
     steps: int = Train().steps
+    head_labels: tuple[str, ...] = ()

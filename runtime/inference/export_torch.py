@@ -8,6 +8,12 @@ from which this module restores what is missing.
 
 from diamond.dsl.vocabulary.hub import imported
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Huber,
+    MeanSquaredError,
+)
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.hub.imported.folder import read_folder
 from diamond.runtime.hub.imported.open import read_graph
@@ -19,6 +25,15 @@ from diamond.runtime.hub.pretrained.pretrained_files import decode_files
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.weights.safetensors import Tensors
+
+# A classifier's `problem_type` tells `transformers` which loss trains it further, and
+# whether a `pipeline` applies a softmax to its outputs, a sigmoid, or nothing.
+_PROBLEM_TYPES: dict[type, str] = {
+    CrossEntropy: "single_label_classification",
+    BinaryCrossEntropy: "multi_label_classification",
+    MeanSquaredError: "regression",
+    Huber: "regression",
+}
 
 
 def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]:
@@ -64,6 +79,13 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     # run kernels.
     config.pop("quantization_config", None)
     names = [*map(str, saved.get("classes", ()))]
+    # A loss from Python does not say what the outputs mean, so the config then stays.
+    problem = not run.has_user_loss and _PROBLEM_TYPES.get(type(run.scheme.train.loss))
+    if problem and (folder.library, folder.task) == ("transformers", "classification"):
+        config["problem_type"] = problem
+    # The one output of a binary classifier stands for the second of its two classes.
+    if folder.classes == 1:
+        names = names[1:]
     if len(names) == folder.classes and folder.library == "timm":
         config |= {"label_names": names, "label_descriptions": None}
     elif len(names) == folder.classes:

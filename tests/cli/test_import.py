@@ -1,6 +1,7 @@
 """`diamondc import`, and the way back into `transformers` and timm."""
 
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -131,7 +132,13 @@ def test_what_needs_no_library_is_refused_first(refuse, monkeypatch):
 
 @pytest.mark.slow
 def test_options_and_files_that_do_not_fit_are_refused(hf, refuse):
-    save_text_model(hf, "BertForTokenClassification")
+    for name, task in (
+        ("BertForQuestionAnswering", "question answering"),
+        ("LlamaForTokenClassification", "token classification"),
+    ):
+        save_text_model(hf, name)
+        assert re.search(f"its task is {task};.* `diamond.run`", refuse())
+    save_text_model(hf, "BertForMaskedLM")
     assert "no head that classifies: give it one with `--classes N`" in refuse()
     assert "omit `--size`" in refuse("--classes", 2, "--size", 8)
     assert "at most 512 tokens" in refuse("--classes", 2, "--length", 513)
@@ -185,6 +192,22 @@ def test_a_classifier_of_texts_goes_there_and_back(hf, torch, tune, name):
     tokenizer = hf.AutoTokenizer.from_pretrained("tuned")
     inputs = tokenizer(TEXTS * 10, padding=True, truncation=True, return_tensors="pt")
     assert_predicts("a.csv", load_strictly(model, torch)(**inputs).logits)
+
+
+@pytest.mark.slow
+def test_a_kept_head_keeps_its_labels_and_a_new_one_does_not(hf, call, tune):
+    labels = {0: "POSITIVE", 1: "NEGATIVE"}
+    save_text_model(hf, "BertForSequenceClassification", id2label=labels)
+    rows = ["red rose,negative", "blue sky,positive"] * 10
+    Path("a.csv").write_text("\n".join(["text,label", *rows]))
+    tune("--length", 6)
+    config = hf.AutoConfig.from_pretrained("tuned")
+    assert config.id2label == {0: "positive", 1: "negative"}
+    assert config.problem_type == "single_label_classification"
+    update_json("theirs/config.json", {"architectures": ["BertForMultipleChoice"]})
+    code, *said = call("import", "theirs", "--to", "new", "--classes", 2, "--length", 6)
+    assert code == 0 and "drops the head for multiple choice" in " ".join(said)
+    assert not any(b"POSITIVE" in data for data in read_folder("new").values())
 
 
 @pytest.mark.slow

@@ -72,3 +72,11 @@ def write_model(folder, kind="image", classes=2, *, channels=3, seed=0):
     weights = {k: rng.standard_normal(x.shape, np.float32) for k, x in tensors.items()}
     write_tensors(folder / "model.safetensors", weights)
     return weights
+
+
+def name_outputs(folder, labels):
+    """Makes a folder say that it has kept a head with these labels, if any."""
+    path = folder / "preprocessing.json"
+    about = json.loads(path.read_text())
+    about |= {"format": 2, "labels": labels, "classes": len(labels)} if labels else {}
+    path.write_text(json.dumps(about))

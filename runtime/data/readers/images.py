@@ -33,6 +33,7 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     Framing,
     format_classes,
+    order_classes,
 )
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import (
@@ -74,9 +75,12 @@ class ImageDataset(ArrayDataset):
 
     Attributes:
         augment: Random augmentations, applied in order to training batches only.
+        head_labels: The names of a pretrained head's outputs, which sites follow when
+            they number their classes together.
     """
 
     augment: tuple[Augmentation, ...] = ()
+    head_labels: tuple[str, ...] = ()
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the augmented slice `rows` of the batch for a zero-based step."""
@@ -105,7 +109,8 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
 
     Returns:
         A dataset with `x` of shape `[batch, height, width, channels]` and labels `y`
-        that index the sorted subdirectory names.
+        that index the subdirectory names. These are sorted, unless a pretrained head
+        knows them in another order.
 
     Raises:
         DataError: If there are no images, one is unreadable, or the subdirectories are
@@ -126,7 +131,10 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
     # Sites with files of their own log the classes later, once they have numbered them
     # together.
     if options.partition != Files():
-        log(format_classes(class_names.tolist()))
+        ordered = order_classes(class_names.tolist(), options.head_labels)
+        labels = np.take([*map(ordered.index, class_names)], labels)
+        class_names = np.array(ordered)
+        log(format_classes(ordered))
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
     dtype = _probe_images(paths, framing, options)
@@ -153,6 +161,7 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
             preprocessing={"classes": class_names.tolist(), **marker},
         ),
         augment=config.augment,
+        head_labels=options.head_labels,
     )
 
 

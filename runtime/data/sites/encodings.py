@@ -29,6 +29,7 @@ from diamond.runtime.data.dataset import (
     LogFn,
     fold_name,
     format_classes,
+    order_classes,
 )
 from diamond.runtime.data.python.user_arrays import read_forms
 from diamond.runtime.data.sites.partition import split_batch, to_rows
@@ -130,6 +131,7 @@ def _adopt_encoding(
         )
     old, saved = data.fingerprint, dict(data.fingerprint.preprocessing)
     if own[1]:
+        names = order_classes(names, getattr(data, "head_labels", ()))
         # Other sites' class names are not trusted, so control characters are escaped.
         log(format_classes([repr(name)[1:-1] for name in names]))
         for other, (_, classes) in known.items():

@@ -43,6 +43,9 @@ class ModelFolder(NamedTuple):
         length: The number of tokens in an example, if the model takes text.
         framing: The resizing and cropping of images, if the model takes those. The
             graph normalizes their values itself.
+        labels: The names of the outputs, if the model has kept a head that names them.
+            Classes of these names keep their outputs. A folder of format 1 has none,
+            so that its runs go on numbering their classes in sorted order.
     """
 
     path: Path
@@ -52,6 +55,7 @@ class ModelFolder(NamedTuple):
     new: tuple[str, ...]
     length: int = 0
     framing: Framing | None = None
+    labels: tuple[str, ...] = ()
 
     def read_files(self, names: Iterable[str]) -> dict[str, bytes]:
         """Returns the contents of the named files, and skips any that are absent."""
@@ -103,7 +107,9 @@ def read_folder(path: Path) -> ModelFolder:
             task=_check(str, top["task"], ("classification", "language")),
             classes=_check(int, top["classes"], range(1, 2**31)),
             new=tuple(check_type(str, name) for name in top["new"]),
+            labels=tuple(check_type(str, name) for name in top.get("labels", ())),
         )
+        _check(int, len(folder.labels), (0, folder.classes))
         if "text" in top or folder.task == "language":
             length = _check(int, top["text"]["length"], range(1, 2**20 + 1))
             return folder._replace(length=length)
@@ -146,7 +152,8 @@ def choose_framing(config: Images, folder: ModelFolder | None) -> Framing:
 def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
     """Adapts the settings of text or images to an imported model, if there is one.
 
-    Text gets the model's tokenizer and length, and images get its size and cropping.
+    Text gets the model's tokenizer and length, and images get its size, its cropping
+    and the order of its classes.
 
     Raises:
         DataError: If the model takes another kind of data.
@@ -154,7 +161,8 @@ def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
     is_fitted = isinstance(config, Text | Images)
     folder = find_folder(options.model, options.root) if is_fitted else None
     if folder and isinstance(config, Images):
-        options = replace(options, framing=choose_framing(config, folder))
+        framing = choose_framing(config, folder)
+        options = replace(options, framing=framing, head_labels=folder.labels)
     elif folder:
         folder.check_source("text")
         own = str(folder.path.relative_to(options.root) / "tokenizer.json")

@@ -23,7 +23,14 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
 from diamond.runtime.system.notes import as_warning
 
-NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
+FROM_PYTHON = "load the module in Python, and pass it to `diamond.run` with a `loss`"
+NO_HEAD = (
+    "it has no head that classifies: give it one with `--classes N`, or for another "
+    f"task {FROM_PYTHON}"
+)
+# A class of `transformers` names its task after `For`, as `BertForMaskedLM` does. These
+# tasks either can be imported, or only serve to pretrain a body for a new head.
+_USUAL_TASKS = re.compile("(Sequence|Image)Classification|CausalLM|Masked|PreTraining")
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
 # A *feed* says how to give a model its input. It has four items:
@@ -39,8 +46,8 @@ Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
 def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
     """Returns a downloaded model, a description of it, and its `Feed`.
 
-    The description names the library, the task, and the tensors that were initialized
-    at random, such as a new output layer.
+    The description names the library, the task, the tensors that were initialized at
+    random, such as a new output layer, and the classes of an output layer that is kept.
 
     Args:
         folder: The directory with the downloaded model's config and weights.
@@ -58,7 +65,21 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
     model, task, new, feed = load(folder, to, log, sizes)
     if sizes.get(option := "size" if "text" in feed[0] else "length"):
         raise ValueError(f"it takes {min(feed[0])}s: omit `--{option}`")
-    return model, {"library": library, "task": task, "new": sorted(new)}, feed
+    about = {"library": library, "task": task, "new": sorted(new)}
+    if task == "classification" and not sizes.get("classes"):
+        about["labels"] = _list_labels(model, config)
+    return model, about, feed
+
+
+def _list_labels(model: Any, config: dict[str, Any]) -> list[str]:
+    """Returns the names of a classifier's outputs, or nothing if it has none."""
+    if "architecture" in config:  # timm may also store a dict, with gaps.
+        names = config.get("label_names")
+        is_whole = isinstance(names, list) and len(names) == model.num_classes
+        return [*map(str, names)] if is_whole else []
+    names = [str(name) for _, name in sorted(model.config.id2label.items())]
+    # `transformers` makes up the names `LABEL_0`, `LABEL_1` and so on.
+    return [] if names[0] == "LABEL_0" else names
 
 
 def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
@@ -105,16 +126,23 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
     is_encoder = kind in hf.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
     is_decoder = kind in hf.MODEL_FOR_CAUSAL_LM_MAPPING and not is_encoder
+    other = _name_other_task(config.architectures, is_decoder)
+    if other and not classes:
+        raise ValueError(f"its task is {other}{NOT_BUILT}: {FROM_PYTHON}")
     task, auto = "classification", hf.AutoModelForSequenceClassification
     if has_images:
         auto = hf.AutoModelForImageClassification
     elif is_decoder and not (has_head or classes):
         task, auto = "language", hf.AutoModelForCausalLM
     elif kind not in hf.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
-        advice = "pass the module to `diamond.run`"
-        raise ValueError(f"`{config.model_type}` has another task{NOT_BUILT}: {advice}")
+        fact = f"`{config.model_type}` is made for {other or 'another task'}"
+        raise ValueError(f"{fact}{NOT_BUILT}: {FROM_PYTHON}")
+    if other:
+        loss = f"`--classes` drops the head for {other}, and classifies whole examples"
+        log(as_warning(f"{loss}: to keep that head, {FROM_PYTHON}"))
     if classes:
-        config.num_labels, config.problem_type = classes, None
+        # Setting `num_labels` replaces the old labels only if their number differs.
+        config.id2label, config.num_labels, config.problem_type = {}, classes, None
     elif task != "language" and not has_head:
         raise ValueError(NO_HEAD)
     model, info = auto.from_pretrained(folder, config=config, dtype="float", **LOADING)
@@ -141,6 +169,16 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         (folder / GENERATION_CONFIG).rename(to / GENERATION_CONFIG)
     model.config.get_text_config().use_cache = False
     return model, task, new, feed
+
+
+def _name_other_task(architectures: list[str] | None, is_decoder: bool) -> str:
+    """Names a saved model's task, such as token classification, if it is unusual."""
+    match = re.search(r"For([A-Z]\w+)", str(architectures))
+    task = match[1] if match else ""
+    # A decoder that also reads images has this name, and is imported for its text.
+    if _USUAL_TASKS.match(task) or (is_decoder and task == "ConditionalGeneration"):
+        return ""
+    return re.sub("(?<=[a-z])(?=[A-Z])", " ", task).lower()
 
 
 def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> Feed:

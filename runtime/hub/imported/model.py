@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from flax import nnx
 
 from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
-from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.console.user_warnings import warn_user
+from diamond.runtime.data.dataset import Dataset, fold_name, format_value
 from diamond.runtime.hub.graphs.graph import GraphModel
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.folder import Listing, ModelFolder, digest_model
@@ -47,7 +48,10 @@ class ImportedModel(StoredModel):
         return f"imported {digest_model(self.listing)}"
 
     def check_outputs(self, data: Dataset, loss: Loss) -> None:
-        """Raises `ValueError` unless the model has the outputs that the data needs."""
+        """Raises `ValueError` unless the model has the outputs that the data needs.
+
+        A class that takes the output of another class of a kept head gets a warning.
+        """
         needed, own = data.num_classes, self.about.classes
         if has_numeric_targets(loss):
             needed = math.prod(data.example_shapes()["y"].shape[1:])
@@ -61,3 +65,13 @@ class ImportedModel(StoredModel):
                 f"`{self.folder}` has {own:,} outputs, but the data needs {needed:,}: "
                 + advice
             )
+        classes = data.fingerprint.preprocessing.get("classes", ())
+        pairs = zip(map(format_value, classes), self.about.labels, strict=False)
+        for index, (name, label) in enumerate(pairs if own > 1 else ()):
+            if fold_name(name) not in (fold_name(label), str(index)):
+                warn_user(
+                    f"the class {name!a} takes the output that `{self.folder}` has "
+                    f"learned for {label!a}: use the head's own names, or import the "
+                    f"model with `--classes {own}` for a new head"
+                )
+                break

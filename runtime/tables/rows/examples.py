@@ -27,6 +27,7 @@ from diamond.runtime.data.dataset import (
     Batch,
     Fingerprint,
     concat_batches,
+    order_classes,
 )
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import make_digest_key
@@ -167,6 +168,10 @@ class ExampleReader:
                 loss,
                 sys.maxsize if self.is_exact else stats.num_rows,
             )
+            num_classes = self.class_encoding.num_classes
+            if encoder.text and layout.has_text_target and num_classes:
+                names = order_classes(sorted(targets), encoder.text.head_labels)
+                self.class_encoding = ClassEncoding(len(names), tuple(names))
             # For gradient descent, the targets 0 and 3 give four classes, of which two
             # have no rows. Learning by sums numbers only the classes that occur. It
             # could not fit a class without rows, whose score would have to fall without

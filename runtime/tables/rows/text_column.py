@@ -50,6 +50,7 @@ class TextColumn(NamedTuple):
     # `[CLS]` take the rest.
     room: int
     cut_side: str
+    head_labels: tuple[str, ...] = ()  # The model's own head names its outputs so.
     # A row takes this many bytes on average, once `survey` has measured it.
     row_bytes: int = 0
 
@@ -157,4 +158,4 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
         raise DataError(
             f"{folder.path} has no room for text: import with more `--length`"
         )
-    return TextColumn(config.text, tokenizer, folder.length, room, side)
+    return TextColumn(config.text, tokenizer, folder.length, room, side, folder.labels)

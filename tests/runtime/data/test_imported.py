@@ -7,12 +7,14 @@ import pytest
 from PIL import Image
 
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary import Images, Imported, Scheme, Table, Text
+from diamond.dsl.vocabulary import CrossEntropy, Images, Imported, Scheme, Table, Text
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data import DataError
 from diamond.runtime.data.dataset import Framing
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.readers.pixels import decode_image
+from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from tests.helpers import imported
@@ -124,3 +126,35 @@ def test_pixels_equal_those_of_the_libraries(tmp_path, photos, resize):
         x = open_data(TERM, ReadOptions(tmp_path, model=MODEL)).arrays["x"]
         expected = [transform(image.convert("RGB")).tolist() for image in photos]
         assert x.transpose(0, 3, 1, 2).tolist() == expected, library
+
+
+@pytest.mark.parametrize("at_sites", [False, True])
+def test_classes_of_images_keep_their_outputs_of_a_kept_head(tmp_path, at_sites):
+    write_model(tmp_path)
+    imported.name_outputs(tmp_path / "model", ["Dog", "Fox", "Cat"])
+    for name in ("0/cat", "0/dog", "1/cat", "1/fox"):
+        (tmp_path / name).mkdir(parents=True)
+        Image.new("RGB", (8, 8)).save(tmp_path / name / "a.png")
+    text = (
+        'model imported { folder = "model" }\ndata images { batch = 2; held_out = 0.0'
+    )
+    if at_sites:
+        text += '; files = "{site}"; partition = files }\nmesh { site = 2 }\n'
+        text += "replicas over site { }"
+    else:
+        text += '; files = "0" }'
+    data = open_scheme_data(load_text(text)[0], tmp_path)
+    first = data.datasets[0] if at_sites else data
+    fox = "fox" if at_sites else "Fox"
+    assert data.fingerprint.preprocessing["classes"] == ["dog", fox, "cat"]
+    assert (first.num_classes, first.arrays["y"].tolist()) == (3, [2, 0])
+
+
+def test_a_class_that_takes_the_output_of_another_is_named(tmp_path, photos):
+    imported.write_model(tmp_path / "model", classes=5)
+    imported.name_outputs(tmp_path / "model", [*"abcde"])
+    model = open_imported(Scheme("a", MODEL), tmp_path)
+    (tmp_path / "photos/4").rename(tmp_path / "photos/f")
+    data = open_data(TERM, ReadOptions(tmp_path, model=MODEL))
+    with pytest.warns(UserWarning, match="'f' takes the output .* learned for 'e'"):
+        model.check_outputs(data, CrossEntropy())

@@ -276,3 +276,21 @@ def test_a_cache_key_depends_on_all_of_a_name(tmp_path):
     tables = Table("a.csv", "(y)"), Table("a.csv", "(y, text=None)")
     found = [load_cached(tmp_path, x, lambda x=x: x.target) for x in tables]
     assert found == [table.target for table in tables]
+
+
+@pytest.mark.parametrize(
+    ("labels", "classes", "first"),
+    [
+        (["YES", "NO"], ("yes", "no"), [1, 0]),
+        (["yes", "maybe", "no"], ("yes", "maybe", "no"), [2, 0]),
+        (["yes", "never"], ("yes", "no"), [1, 0]),
+        ([], ("no", "yes"), [0, 1]),
+    ],
+)
+def test_classes_keep_their_outputs_of_a_kept_head(
+    tmp_path, encode, labels, classes, first
+):
+    imported.name_outputs(tmp_path / "model", labels)
+    data = open_data(TERM, ReadOptions(tmp_path, model=MODEL))
+    assert data.fingerprint.preprocessing["classes"] == classes
+    assert (data.num_classes, data.arrays["y"][:2].tolist()) == (len(classes), first)

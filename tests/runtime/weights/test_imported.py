@@ -1,8 +1,10 @@
 """`model imported` starts from its folder's weights, and distrusts the folder."""
 
 import hashlib
+import json
 import os
 import shutil
+from dataclasses import replace
 
 import jax
 import numpy as np
@@ -11,15 +13,18 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.check.imported import check_imported_files
+from diamond.dsl.legality.groups import check_group_paths
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary import Policy
+from diamond.dsl.vocabulary import Lora, Policy, Train
+from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.hub.imported.folder import list_model_files
 from diamond.runtime.hub.pretrained import start
-from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.inference.export_torch import collect_library_files
+from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.policy.limits import make_limits
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import INPUTS_FILE, RunDirectory
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.imported import write_model
 
@@ -165,3 +170,37 @@ def test_pretrained_loads_each_tensor_once(tmp_path, weights, monkeypatch):
     program = diamond.compile(make_scheme('pretrained = "other"'), root=tmp_path)
     program.init(jax.random.key(0))
     assert len(loaded) == len(weights)
+
+
+@pytest.mark.parametrize(
+    ("loss", "has_user_loss", "problem", "labels"),
+    [
+        ("mean_squared_error", False, "regression", None),
+        ("huber", False, "regression", None),
+        ("binary_cross_entropy", False, "multi_label_classification", {"0": "yes"}),
+        ("cross_entropy", False, "single_label_classification", None),
+        ("cross_entropy", True, "the head's own", None),
+    ],
+)
+def test_an_export_says_what_the_loss_has_trained(
+    tmp_path, loss, has_user_loss, problem, labels
+):
+    kept = tmp_path / KEPT_FOLDER
+    weights = write_model(kept, classes=2 if loss == "cross_entropy" else 1)
+    (kept / "config.json").write_text(json.dumps({"problem_type": "the head's own"}))
+    if labels:
+        (tmp_path / INPUTS_FILE).write_text('{"classes": ["no", "yes"]}')
+    scheme = make_scheme()
+    term = load_text(f"train {{ loss = {loss} }}")[0].train.loss
+    scheme = replace(scheme, train=replace(scheme.train, loss=term))
+    run = TrainedRun(tmp_path, scheme, 1, weights, has_user_loss)
+    config = json.loads(collect_library_files(run, weights)["config.json"])
+    assert (config["problem_type"], config.get("id2label")) == (problem, labels)
+
+
+def test_a_name_of_peft_gets_the_pattern_that_it_means():
+    paths = ["0/attention/query/weight", "0/attention/key/weight"]
+    [finding] = check_group_paths(
+        Train(adapt=Lora(targets=("attention.query",))), paths
+    )
+    assert finding.help.endswith('write "*/attention/query"')
