@@ -292,8 +292,9 @@ class Arrays(Term):
 
 @record
 class Table(Term):
-    """Tabular data, in Parquet, Arrow, CSV, JSON Lines or libsvm files.
+    """Tabular data, such as CSV, Parquet, Excel, Stata, SPSS or SAS files.
 
+    Arrow, JSON Lines, libsvm and OpenDocument files are read too.
     Files whose names begin with `_` or `.` are skipped, and text files may be
     compressed as `.gz`, `.bz2` or `.zst`. The case of column names does not matter.
 
@@ -302,11 +303,13 @@ class Table(Term):
     values of `weight` are divided by their mean.
 
     A file that is not Unicode is read as Windows-1252 if its text looks like a Western
-    European language, and otherwise needs `encoding`. A time without a zone is UTC.
+    European language, and otherwise needs `encoding`. That includes the files of Stata
+    13 and older, which name no encoding. A time without a zone is UTC.
 
-    Titles, blank rows and repeated headers are skipped, and a closing row of totals is
-    refused. The run warns of names that look alike, such as `North` and `north`, and of
-    an input column that holds only row numbers.
+    Titles, blank rows and repeated headers are skipped, and a closing row that begins
+    with a word such as `Total` or `Mean` is refused. The run warns of other closing
+    rows that look like totals or means, of names that look alike, such as `North` and
+    `north`, and of an input column that holds only row numbers.
 
     An empty cell and R's unquoted `NA` are missing, and among numbers so are `n/a`,
     `null` and the like. `missing_values` adds codes to every column, and a site's
@@ -316,9 +319,9 @@ class Table(Term):
     100,000 classes.
 
     Of the several sheets of a workbook, the one with the most of the scheme's columns
-    is read, unless you set `sheet`. Hidden sheets and rows are read like any others. A
-    cell counts as missing if it has an error or a formula without a saved result, and
-    so do all but the first of merged cells.
+    is read, unless you set `sheet`. The run warns if that sheet is hidden, and reads
+    hidden rows like any others. A cell counts as missing if it has an error or a
+    formula without a saved result, and so do all but the first of merged cells.
 
     A sheet may span 100 million cells, counting the empty ones up to its last value. A
     stray cell on a sheet that is not used does no harm, but it costs time and memory,
@@ -331,12 +334,17 @@ class Table(Term):
     `missing_values`. `target_type = numbers` reads a target by its codes. SAS labels
     come from a `.sas7bcat` file of the same name, or `formats.sas7bcat`.
 
+    If labels are themselves other numbers than their codes, as when R has written a
+    factor of 0 and 1 with the codes 1 and 2, the column is always read by its labels.
+
     Codes that such a file declares as missing values are read as missing. A code that
     only has a label, such as 99 for "not examined", is a number until `missing_values`
     lists it.
 
-    Dates that are displayed as a month, quarter or year stay numbers. Stata's `float`
-    has about 7 digits, so its 0.1 differs slightly from that of a CSV file.
+    Dates that are displayed as a month, quarter or year stay numbers. An impossible
+    date, such as the code 99999999, is an error only in a column that is used, and
+    `missing_values` can list it. Stata's `float` has about 7 digits, so its 0.1 differs
+    slightly from that of a CSV file, but counts as 0.1 in `where` and in `bands`.
 
     A table with more than 128 MiB of values is streamed in blocks. CSV and other text
     formats are converted once, but Parquet streams faster. The evaluation of a streamed

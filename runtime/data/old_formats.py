@@ -63,6 +63,11 @@ class Rules(NamedTuple):
             `chat_template_kwargs` are not read.
         draws_windows: Windows of text are drawn with replacement, and every file is one
             plain document, even if it has records or tokens.
+        misreads_cells: A column of Stata, SPSS or SAS gives its codes as numbers, even
+            if their labels are other numbers. A file of Stata 13 or older is read as
+            Windows-1252. A number in single precision keeps its rounding error when it
+            is converted to another unit or read as a time of survival, and a closing
+            row of means is an example.
     """
 
     widens_integers: bool = False
@@ -74,6 +79,7 @@ class Rules(NamedTuple):
     keeps_rough_errors: bool = False
     misreads_chats: bool = False
     draws_windows: bool = False
+    misreads_cells: bool = False
 
     def narrow(self, config: object) -> "Rules":
         """Returns the rules that apply to the data with the settings `config`.
@@ -108,7 +114,7 @@ class Rules(NamedTuple):
 
 
 CURRENT = Rules()
-FORMAT_3 = Rules(misreads_chats=True, draws_windows=True)
+FORMAT_3 = Rules(misreads_chats=True, draws_windows=True, misreads_cells=True)
 FORMAT_2 = FORMAT_3._replace(lacks_cohorts=True, keeps_rough_errors=True)
 FORMAT_1 = Rules(*[True] * len(Rules._fields))
 

@@ -338,6 +338,7 @@ def _read_table(
         [name for encoder in encoders for name in encoder.layout.numbers],
         [name for encoder in encoders for name in encoder.layout.categories],
         saved,
+        _find_rules(run),
     )
     if find_regime(run.scheme.model).precision == "fp64":
         blocks = make_exact(blocks)

@@ -34,7 +34,6 @@ from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.sites.flow import Flow, make_flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.hub.imported.folder import find_folder
-from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.columns import make_row_reader, read_numbers
 from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.files.forms import refuse_close_calls
@@ -274,7 +273,7 @@ class ScannedTable(NamedTuple):
             if any("" in names for names in (*stats.categories, classes)):
                 old_formats.warn(log, "an empty text counts as a name")
         for doubt in list_name_doubts(stats, self.layout):
-            log(as_warning(doubt))
+            log(doubt)
         return reader
 
     @property
@@ -321,7 +320,7 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     chosen = replace(config, inputs=config.categories) if has_codes else config
     layout = choose_columns(blocks, chosen, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
-        log(as_warning(doubt))
+        log(doubt)
     blocks, cohort = choose_rows(blocks, config, layout, options)
     if options.is_private:
         refuse_close_calls(cohort.blocks, cohort.ranges, config)

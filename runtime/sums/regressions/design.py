@@ -17,6 +17,8 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from diamond.dsl.vocabulary.transforms import (
     Bands,
     Interaction,
@@ -174,6 +176,12 @@ def _take_powers(term: Powers, name: str, index: int) -> Variable:
 def _cut_bands(term: Bands, name: str, index: int) -> Variable:
     def compute(x: Any) -> list[Any]:
         values = x[:, index]
+        # A file in single precision, Stata's default, has 0.699999988 for 0.7. That
+        # very number counts as the edge. A whole number is left alone, since it may
+        # well be meant as it stands.
+        for edge in term.edges:
+            if (narrow := float(np.float32(edge))) < edge and narrow % 1:
+                values = x.__array_namespace__().where(values == narrow, edge, values)
         return [1.0 * ((low <= values) & (values < high)) for low, high in bands]
 
     def describe(low: float, high: float) -> str:

@@ -121,6 +121,20 @@ def is_text(dtype: pa.DataType) -> bool:
     return dtype in (pa.string(), pa.large_string(), pa.string_view())
 
 
+def widen_as_written(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Converts single precision to double, by way of each number's shortest spelling.
+
+    Stata stores 0.7 as 0.699999988 by default, which a plain cast would keep. A column
+    of any other type is returned unchanged.
+
+    Example:
+        >>> widen_as_written(pa.chunked_array([[0.7]], pa.float32())).to_pylist()
+        [0.7]
+    """
+    is_narrow = column.type == pa.float32()
+    return column.cast(pa.string()).cast(pa.float64()) if is_narrow else column
+
+
 def guess_name(text: str) -> str | None:
     """Returns a text as pyarrow would print it after guessing its type.
 

@@ -6,13 +6,15 @@ switches a column to its numbers once it is known how the scheme uses that colum
 libraries that parse the files run in another process (`foreign_process.py`).
 """
 
+import contextlib
 import glob
 import json
+import re
 import subprocess
 import sys
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,13 +26,16 @@ import pyarrow.compute as pc
 from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.paths import find_files
+from diamond.runtime.data.sites.doubts import as_doubt
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files import foreign_process
 from diamond.runtime.tables.files.cells import TIME, ColumnType
 from diamond.runtime.tables.files.dialect import (
+    ENCODING_ADVICE,
     MAX_SNIFFED_ROWS,
+    NOT_WESTERN,
     Dialect,
     Hints,
     Record,
@@ -47,9 +52,12 @@ READSTAT_FUNCTIONS = {
     ".sas7bdat": "read_sas7bdat",
     ".xpt": "read_xport",
 }
-ENDINGS = (".xlsx", ".xls", ".ods", *READSTAT_FUNCTIONS)
+ENDINGS = (".xlsx", ".xlsm", ".xls", ".ods", *READSTAT_FUNCTIONS)
 CATALOG = ".sas7bcat"  # SAS keeps the labels of a `.sas7bdat` in such a file.
 TYPES = {"date": pa.date32(), "datetime": TIME, "float32": pa.float32()}
+# A file of Stata 14 or newer begins like this, and is in UTF-8. An older file does not
+# say what its encoding is.
+UNICODE_STATA = re.compile(rb"<stata_dta><header><release>(?!117)")
 
 
 class ForeignReader(InMemoryReader):
@@ -65,12 +73,13 @@ class ForeignReader(InMemoryReader):
 
     def use_numbers(
         self,
-        columns: Collection[str],
+        columns: Mapping[str, str],
         missing_values: Mapping[str, tuple[str, ...]],
         log: LogFn,
     ) -> InMemoryReader:
         """Returns a reader that gives `columns` as numbers, and the others as before.
 
+        `columns` maps the file's name of each such column to the scheme's.
         `missing_values` has for each column the labels or numbers that become null.
         """
         table = self._table
@@ -86,7 +95,7 @@ class ForeignReader(InMemoryReader):
                     null_selection_behavior="emit_null",
                 )
             if name in columns and pa.types.is_dictionary(names.type):
-                _warn_of_labels(name, names.filter(column.is_valid()), log)
+                _warn_of_labels(columns[name], names.filter(column.is_valid()), log)
             table = table.set_column(index, name, column)
         return InMemoryReader(table)
 
@@ -100,12 +109,12 @@ def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
     values = names.unique().drop_null().to_pylist()
     labels = [shorten(value) for value in values if parse_number(value) is None]
     if labels and len(values) > 2:
-        warning = as_warning(
+        message = (
             f"column `{name}` takes the codes of "
             f"{join_words(labels[:5], 'and')} as numbers: if a label marks a gap, list "
             "it in `missing_values`"
         )
-        log(warning)
+        log(as_doubt("labelled", name, message))
 
 
 # Opening a file gives three things: its reader, a `Dialect` that says how it is
@@ -124,14 +133,30 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
             is missing.
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
-        return _read_variables(path, function, hints.encoding), None, ()
+        return _read_variables(path, function, hints, log), None, ()
     # Without a header, columns are named by their positions, as `c1`, `c2` and so on.
     # Dropping an empty column would rename those after it, so empty columns are then
     # kept.
     options = {"sheet": hints.sheet, "keeps_gaps": hints.header == 0}
-    sheets = _call_library("python_calamine", path, **options)
-    rows = dict(sheets[_choose_sheet(path, sheets, hints, log)])
-    return _read_sheet(path, rows, hints)
+    sheets, hidden = _call_library("python_calamine", path, **options)
+    sheet = _choose_sheet(path, sheets, hints, log)
+    if sheet in hidden and sheet != hints.sheet:
+        message = f"{path}: the sheet `{shorten(sheet)}` is hidden, and may be outdated"
+        log(as_doubt("sheet", "", f"{message}: set `sheet` to the one to read"))
+    return _read_sheet(path, dict(sheets[sheet]), hints)
+
+
+def is_plain_text(path: Path) -> bool:
+    """Returns whether a file named `.xls` holds text, as some systems export it.
+
+    Raises:
+        ValueError: If it is a web page, which Excel opens too.
+    """
+    with path.open("rb") as file:
+        head = file.read(512)
+    if re.match(rb"(\xef\xbb\xbf|\xff\xfe)?\s*<", head):
+        raise ValueError("it is a web page or XML: open it, and save it as .xlsx")
+    return not head.startswith((b"\xd0\xcf\x11\xe0", b"PK\3\4"))
 
 
 def _call_library(library: str, path: Path, **options: object) -> Any:
@@ -178,12 +203,25 @@ def _format_cell(cell: Any) -> str:
     return cell if isinstance(cell, str) else repr(cell).removesuffix(".0")
 
 
-def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignReader:
+def _read_variables(
+    path: Path, function: str, hints: Hints, log: LogFn
+) -> ForeignReader:
     """Reads a file of Stata, SPSS or SAS with the named function of pyreadstat."""
     catalog = _find_catalog(path) if function == "read_sas7bdat" else None
-    variables = _call_library(
-        "pyreadstat", path, function=function, encoding=encoding, catalog=catalog
+    is_current = not hints.rules.misreads_cells
+    with path.open("rb") as file:
+        is_undeclared = function == "read_dta" and not UNICODE_STATA.match(
+            file.read(32)
+        )
+    # Latin-1 gives one character for each byte, so the texts can be decoded here.
+    encodings = (
+        ["ISO-8859-1"] if is_undeclared and is_current else [None, hints.encoding]
     )
+    variables = _call_library(
+        "pyreadstat", path, function=function, encodings=encodings, catalog=catalog
+    )
+    if encodings[0]:
+        variables = _decode_variables(path, variables, hints.encoding, log)
     columns, numbers = {}, {}
     for index, (name, kind, values, labels) in enumerate(variables):
         column = (
@@ -199,8 +237,50 @@ def _read_variables(path: Path, function: str, encoding: str | None) -> ForeignR
         }
         if labels and not labels.keys().isdisjoint(values):
             numbers[index], column = column, _apply_labels(values, labels)
+            # R's factor of 0 and 1 becomes the codes 1 and 2 with the labels `0` and
+            # `1`. Whoever looks at the table sees the labels, so they are the numbers.
+            # If some labels are words, the column is parsed as a CSV file's would be.
+            spelled = {x: parse_number(labels[x]) for x in labels.keys() & values}
+            is_renumbered = any(y not in (None, x) for x, y in spelled.items())
+            if is_renumbered and is_current and kind != "str":
+                meant = _make_array([spelled.get(x, x) for x in values])
+                numbers[index] = column if None in spelled.values() else meant
         columns[name] = column
     return ForeignReader(pa.table(columns), numbers)
+
+
+def _decode_variables(
+    path: Path, variables: list[Any], encoding: str | None, log: LogFn
+) -> Any:
+    """Decodes the texts of a file that names no encoding, and was read as Latin-1.
+
+    As in a CSV file, UTF-8 comes first, then the scheme's `encoding`, and without that
+    Windows-1252. ReadStat's own conversion cannot try them in turn, since it drops an
+    invalid last character without an error.
+    """
+    doubtful = []
+
+    def decode(value: Any, encoding: str) -> Any:
+        if isinstance(value, list):
+            return [decode(each, encoding) for each in value]
+        # ReadStat gives Stata's long strings in Unicode, which may exceed Latin-1.
+        if not isinstance(value, str) or value.isascii() or max(value) > "\xff":
+            return value
+        if encoding == "cp1252" and NOT_WESTERN.search(value.encode("latin-1")):
+            doubtful.append(value)
+        return value.encode("latin-1").decode(encoding)
+
+    with contextlib.suppress(UnicodeError):
+        return decode(variables, "utf-8")
+    try:
+        variables = decode(variables, encoding or "cp1252")
+    except (UnicodeError, LookupError):
+        raise ValueError(
+            f"its text is in another encoding: {ENCODING_ADVICE}"
+        ) from None
+    if doubtful and not encoding:
+        log(as_warning(f"{path} does not look like Windows-1252: {ENCODING_ADVICE}"))
+    return variables
 
 
 def _find_catalog(path: Path) -> str | None:
@@ -257,7 +337,8 @@ def _choose_sheet(
             "table" + (", or set `sheet` to another" if len(sheets) > 1 else "")
         )
     for problem in too_large:
-        log(as_warning(f"{problem}, and is too large to search for the columns"))
+        message = f"{problem}, and is too large to search for the columns"
+        log(as_doubt("sheet", "", message))
     best, *equals = (x for x in counts if counts[x] == max(counts.values()))
     # If there are several sheets, the file is refused when two are equally likely, or
     # when the scheme names a sheet that is not there. It is also refused when a trained

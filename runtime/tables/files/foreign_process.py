@@ -6,6 +6,8 @@ calamine and ReadStat, may abort on a damaged one. It imports nothing of Diamond
 that it starts quickly.
 """
 
+import contextlib
+import datetime
 import html
 import json
 import re
@@ -20,18 +22,25 @@ from typing import Any
 XPORT_RECORD_BYTES = 80
 # calamine holds a sheet as a full rectangle, and refuses one of 100 million cells.
 _CELL_LIMIT = re.compile(r"Cell limit exceeded \((\d+) cells")
+# These display formats of Stata and SAS mark a number as a count of milliseconds or of
+# seconds. With any other format of dates, it counts days. SPSS always counts seconds.
+_MILLISECONDS = re.compile(r"%-?tc", re.IGNORECASE)
+_SECONDS = re.compile(r"TIME|AMPM|8601(DT|DN|TM)|DTDATE|HHMM|TOD")
 
 
-def read_sheets(path: str, sheet: str | None, keeps_gaps: bool) -> dict[str, Any]:
+def read_sheets(
+    path: str, sheet: str | None, keeps_gaps: bool
+) -> tuple[dict[str, Any], list[str]]:
     """Returns the sheet of this name, or else all sheets that have any rows.
 
-    The result maps each sheet's name to its rows, as `_read_rows` returns them. For a
-    sheet that is too large it has a phrase instead, such as "reaches to XFD90000",
-    which names its last cell and goes into a message for the user.
+    The first result maps each sheet's name to its rows, as `_read_rows` returns them.
+    For a sheet that is too large it has a phrase instead, such as "reaches to
+    XFD90000", which names its last cell and goes into a message for the user. The
+    second result has the names of the hidden sheets.
     """
     from python_calamine import CalamineError
 
-    loaders = _list_sheets(path)
+    loaders, hidden = _list_sheets(path)
 
     def read(name: str) -> Any:
         try:
@@ -44,13 +53,18 @@ def read_sheets(path: str, sheet: str | None, keeps_gaps: bool) -> dict[str, Any
             return f"spans {int(limit[1]):,} cells"
 
     if sheet in loaders and (rows := read(sheet)):
-        return {sheet: rows}
-    return {name: rows for name in loaders if (rows := read(name))}
+        return {sheet: rows}, hidden
+    return {name: rows for name in loaders if (rows := read(name))}, hidden
 
 
-def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
-    """Returns for each worksheet a function that loads it, given its name."""
-    from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum
+def _list_sheets(path: str) -> tuple[dict[str, Callable[[str], Any]], list[str]]:
+    """Returns a function that loads each worksheet by name, and the hidden sheets."""
+    from python_calamine import (
+        CalamineError,
+        CalamineWorkbook,
+        SheetTypeEnum,
+        SheetVisibleEnum,
+    )
 
     try:
         workbook = CalamineWorkbook.from_path(path)
@@ -58,9 +72,10 @@ def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
         if not (_CELL_LIMIT.search(str(error)) and path.lower().endswith(".ods")):
             raise
     else:
-        kinds = {x.name: x.typ for x in workbook.sheets_metadata}
-        names = (name for name in kinds if kinds[name] == SheetTypeEnum.WorkSheet)
-        return dict.fromkeys(names, workbook.get_sheet_by_name)
+        sheets = workbook.sheets_metadata
+        names = (x.name for x in sheets if x.typ == SheetTypeEnum.WorkSheet)
+        hidden = [x.name for x in sheets if x.visible != SheetVisibleEnum.Visible]
+        return dict.fromkeys(names, workbook.get_sheet_by_name), hidden
 
     # calamine loads all sheets of an ODS file at once, so one oversized sheet makes it
     # refuse them all. Each sheet is therefore copied to a temporary file and loaded
@@ -76,7 +91,7 @@ def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
     content = zipfile.Path(path, "content.xml").read_text("utf-8")
     pattern = r'(?s)<table:table\s[^>]*?table:name="([^"]*)".*?</table:table>'
     tables = re.finditer(pattern, content)
-    return {html.unescape(x[1]): partial(load_alone, x[0]) for x in tables}
+    return {html.unescape(x[1]): partial(load_alone, x[0]) for x in tables}, []
 
 
 def _read_rows(sheet: Any, keeps_gaps: bool) -> list[tuple[int, list[Any]]]:
@@ -123,34 +138,47 @@ def _find_corner(path: str, sheet: str) -> str | None:
 
 
 def read_variables(
-    path: str, function: str, encoding: str | None, catalog: str | None
+    path: str, function: str, encodings: list[str | None], catalog: str | None
 ) -> list[tuple[Any, ...]]:
-    """Returns the name, type, values and labels of each variable."""
+    """Returns the name, type, values and labels of each variable.
+
+    The `encodings` are tried in turn. None stands for the one that the file declares,
+    which normally comes before the scheme's. All sites share the scheme, so its
+    `encoding` may be meant for another site's files.
+    """
     import pyreadstat
 
     def read(function: str, path: str, **options: Any) -> Any:
-        call = getattr(pyreadstat, function)
-        try:
-            return call(path, output_format="dict", **options)
-        except (UnicodeError, pyreadstat.ReadstatError):
-            # The encoding that the file itself declares is tried first. The scheme's
-            # `encoding` comes second, since all sites share the scheme, and it may be
-            # meant for another site's files.
-            return call(path, output_format="dict", encoding=encoding, **options)
+        call = partial(getattr(pyreadstat, function), path, output_format="dict")
+        for encoding in encodings[:-1]:
+            with contextlib.suppress(UnicodeError, pyreadstat.ReadstatError):
+                return call(encoding=encoding, **options)
+        return call(encoding=encodings[-1], **options)
+
+    def read_columns(names: list[str]) -> dict[str, Any]:
+        # pyreadstat gives up on the whole file at one date that Python cannot hold. The
+        # columns are then halved until those with such dates are found.
+        options = {"usecols": names if len(names) < len(formats) else None}
+        with contextlib.suppress(OverflowError, pyreadstat.PyreadstatError):
+            return dict(read(function, path, **options, **conversions)[0])
+        if half := len(names) // 2:
+            return read_columns(names[:half]) | read_columns(names[half:])
+        numbers, _ = read(function, path, **options, disable_datetime_conversion=True)
+        return {x: _spell_dates(numbers[x], function, formats[x] or "") for x in names}
 
     if function == "read_xport" and Path(path).stat().st_size % XPORT_RECORD_BYTES:
         # SAS's XPORT format stores no row count. A file consists of 80-byte records, so
         # a size that is no multiple of 80 is the only sign that it was cut short.
         raise ValueError("it is truncated")
-    formats = read(function, path, metadataonly=True)[1].original_variable_types
+    metadata = read(function, path, metadataonly=True)[1]
+    formats = metadata.original_variable_types
     # Stata stores a date as a number with a display format. pyreadstat recognizes only
     # a few such formats, so it is given all that this file uses for dates and times.
     shown = {x: x.replace("%-", "%").lower() for x in formats.values() if x}
     dates = [x for x in shown if shown[x].startswith(("%td", "%d"))]
     times = [x for x in shown if shown[x].startswith("%tc")]
-    columns, metadata = read(
-        function, path, extra_date_formats=dates, extra_datetime_formats=times
-    )
+    conversions = {"extra_date_formats": dates, "extra_datetime_formats": times}
+    columns = read_columns(list(formats))
     labelled = read("read_sas7bcat", catalog)[1] if catalog else metadata
     variables = []
     for name, values in columns.items():
@@ -164,6 +192,29 @@ def read_variables(
             kind = "float32"
         variables.append((name, kind, values, list(labels.items())))
     return variables
+
+
+def _spell_dates(values: list[Any], function: str, form: str) -> list[str | None]:
+    """Writes the dates of a column as text, and an impossible one as its number.
+
+    Such a number, as 99999999, often marks a missing value. If the scheme uses the
+    column, it is parsed like any text, so that `missing_values` can list the number and
+    an error can name its row. `form` is the column's display format.
+    """
+    origin, unit = datetime.datetime(1960, 1, 1), "days"
+    if function == "read_sav":
+        origin, unit = datetime.datetime(1582, 10, 14), "seconds"
+    elif _MILLISECONDS.match(form):
+        unit = "milliseconds"
+    elif _SECONDS.search(form):
+        unit = "seconds"
+
+    def spell(value: Any) -> str:
+        with contextlib.suppress(OverflowError, TypeError):
+            return str(origin + datetime.timedelta(**{unit: value}))
+        return str(value).removesuffix(".0")
+
+    return [None if x is None or x != x else spell(x) for x in values]
 
 
 if __name__ == "__main__":

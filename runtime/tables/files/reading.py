@@ -21,9 +21,10 @@ from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.sites.doubts import as_doubt
 from diamond.runtime.failures import DataError
-from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.description import get_columns
 from diamond.runtime.tables.files.cells import FORMS, ColumnType, is_text
 from diamond.runtime.tables.files.columns import (
@@ -135,7 +136,8 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)
     for name in sorted(blocks[0].file.described.keys() - uses):
-        log(as_warning(f"the description has `{name}`, which the scheme does not use"))
+        message = f"the description has `{name}`, which the scheme does not use"
+        log(as_doubt("described", "", message))
     blocks = choose_labels(blocks, uses, config, may_have_classes(loss), log)
 
     def decide() -> Reading:
@@ -184,13 +186,15 @@ def open_new_rows(
     numbers: Sequence[str],
     names: Sequence[str],
     saved: Reading,
+    rules: Rules = CURRENT,
 ) -> tuple[list[RowBlock], list[RowBlock]]:
     """Opens the rows to predict, and reads them in the way that training `saved`.
 
     `numbers` and `names` are the model's numeric and categorical input columns. The new
     files may have another separator or decimal mark than those of training. Their own
     contents therefore decide first. The choices of training, in `saved`, matter only
-    for a column that can be read in two ways, as `1,234` can.
+    for a column that can be read in two ways, as `1,234` can. `rules` are those of
+    the release under which the run began.
 
     Returns:
         The blocks with `numbers` converted, and the same blocks with text as written.
@@ -199,7 +203,9 @@ def open_new_rows(
     used = [*numbers, *names]
     folded = set(map(fold_name, used))
     described = [x for x in get_columns(config) if fold_name(x.name) in folded]
-    hints = _make_hints(config, used)._replace(is_binding=False)
+    # The other rules of old runs are applied through `saved`, which is empty for them.
+    rules = Rules(misreads_cells=rules.misreads_cells)
+    hints = _make_hints(config, used)._replace(is_binding=False, rules=rules)
     encodings = [each[0] for each in saved.dialects if not each[0].startswith("utf")]
     hints = hints._replace(encoding=hints.encoding or next(iter(encodings), None))
     blocks = unify_names(open_blocks(root, pattern, hints=hints), used, described)

@@ -29,7 +29,7 @@ from diamond.runtime.data.paths import (
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.tables.files import foreign, translation
-from diamond.runtime.tables.files.cells import ColumnType, is_text
+from diamond.runtime.tables.files.cells import ColumnType, is_text, widen_as_written
 from diamond.runtime.tables.files.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.tables.files.dialect import COMPRESSIONS, Dialect, Hints, find_line
 from diamond.runtime.tables.files.formats import BlockReader, ParquetReader, open_arrow
@@ -240,6 +240,8 @@ class RowBlock(NamedTuple):
             if column_type and column_type.missing_values:
                 column = column_type.drop_missing_numbers(column)
             if column_type and term and term.changes_unit:
+                if not self.file.rules.misreads_cells:
+                    column = widen_as_written(column)
                 column = translation.convert_unit(column, term)
             arrays[name] = column
         return pa.table(arrays)
@@ -321,6 +323,8 @@ def open_blocks(
             if value.as_py() == HIVE_NULL and not hints.rules.guesses_types:
                 constants[name] = pa.scalar(None)
         with as_data_error(f"{path} cannot be read as {ending[1:]}", READ_ERRORS):
+            if ending == ".xls" and foreign.is_plain_text(path):
+                ending = ".csv"
             if ending in READERS:
                 opened_stat = stat_file(path)
                 return [TableFile(path, READERS[ending](path), constants, opened_stat)]

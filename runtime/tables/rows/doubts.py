@@ -2,22 +2,26 @@
 
 Examples are a column of row numbers among the inputs, a last row that holds totals, and
 two spellings of one category. Each could also be intended, so these functions only
-yield the text of a warning.
+yield a warning, as a `Doubt` that also reaches the report (`data/sites/doubts.py`).
+Only a closing row that calls itself a mean or the like is refused.
 """
 
 import itertools
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.data.dataset import fold_name
-from diamond.runtime.tables.files.cells import MISSING_WORDS, is_text
+from diamond.runtime.data.sites.doubts import Doubt, as_doubt
+from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import MISSING_WORDS, ColumnType, is_text
 from diamond.runtime.tables.files.columns import read_numbers
 from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
+from diamond.runtime.tables.values import parse_number
 
 ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
 # A last row of totals is recognized by adding up the rows above it, which means reading
@@ -26,12 +30,28 @@ ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
 # `NUM_FIRST_COLUMNS` numeric columns are tried.
 NUM_LAST_ROWS, NUM_FIRST_COLUMNS = 1000, 8
 MIN_SUMMANDS = 3
+# Rows of means, deviations, minima and so on are sought among this many last rows.
+MAX_CLOSING_ROWS = 10
+# A longer file is hardly a spreadsheet with a row of means, and is not averaged.
+MAX_AVERAGED_ROWS = 100_000
+# A closing row that begins with one of these words is refused. Shorter words such as
+# `SD` and `Max` are not listed, since they may be the names of a state or a person.
+SUMMARY_WORD = re.compile(
+    r"(means?|average|avg|median|st(andar)?d\.? ?dev(iation)?|mittelwert|durchschnitt"
+    r"|standardabweichung|moyenne|promedio|gemiddelde|(grand )?totals?|summe|gesamt)"
+    r"( ?[(±].*)?[.:]?",
+    re.IGNORECASE,
+)
 
 
 def list_row_doubts(
     blocks: Sequence[RowBlock], layout: ColumnLayout, *, has_chosen_inputs: bool
-) -> Iterator[str]:
-    """Yields a warning for an input that numbers the rows, and for a row of totals."""
+) -> Iterator[Doubt]:
+    """Yields a warning for an input that numbers the rows, and for a row of totals.
+
+    Raises:
+        DataError: If one of a file's last rows begins with a word such as `Mean`.
+    """
     widths = zip(layout.numbers, layout.widths, strict=True)
     scalars = [name for name, width in widths if not width]
     for name in () if has_chosen_inputs else scalars:
@@ -39,20 +59,78 @@ def list_row_doubts(
             with blocks[0].wrap_errors(name):
                 steps = np.diff(read_numbers(blocks[0].read_column(name)))
             if len(steps) > 1 and (steps == 1).all():
-                yield f"the input `{name}` seems to number the rows: set `inputs`"
+                message = f"the input `{name}` seems to number the rows: set `inputs`"
+                yield as_doubt("row_numbers", name, message)
     summed = scalars
     if layout.target and not layout.has_classes:
         summed = [layout.target, *scalars]
     from_csv = (block for block in blocks if block.file.is_csv)
     for _, group in itertools.groupby(from_csv, lambda block: block.file.path):
         own = list(group)
-        for name in summed[:NUM_FIRST_COLUMNS]:
-            if _ends_in_sum(own, name):
-                yield (
-                    f"{own[-1].locate(own[-1].num_rows - 1)}: `{name}` is the sum of "
-                    "the rows above: delete this row if it holds totals"
-                )
-                return
+        if found := next(_find_closing_rows(own, summed[:NUM_FIRST_COLUMNS]), None):
+            row, sign = found
+            advice = "delete this row if it holds totals or means"
+            yield as_doubt(
+                "summary_row", "", f"{own[-1].locate(row)}: {sign}: {advice}"
+            )
+            return
+
+
+def _find_closing_rows(
+    blocks: Sequence[RowBlock], names: Sequence[str]
+) -> Iterator[tuple[int, str]]:
+    """Yields each row of a file's last block that seems to summarize the rows above.
+
+    A row comes with a phrase that says why. `names` are numeric columns in use.
+    """
+    block = blocks[-1]
+    rows = range(max(block.num_rows - MAX_CLOSING_ROWS, MIN_SUMMANDS), block.num_rows)
+    # The first release let pyarrow parse the columns, so they are not text.
+    if not block.file.rules.guesses_types:
+        yield from _find_closing_words(block, rows)
+    for name in names:
+        if _ends_in_sum(blocks, name):
+            yield block.num_rows - 1, f"`{name}` is the sum of the rows above"
+    if len(blocks) > 1 or block.num_rows > MAX_AVERAGED_ROWS or not names:
+        return
+    x = np.stack([read_numbers(block.read_column(name), float) for name in names])
+    values = np.ma.masked_invalid(x)
+    means = values.filled(0).cumsum(1) / np.isfinite(x).cumsum(1).clip(1)
+    # An ordinary row comes this close to the mean of every column about once in 10,000
+    # rows. In columns of a few whole numbers that is more likely, so the row must also
+    # have a value that no row above has.
+    tolerance = 1e-4 ** (1 / len(x)) * values.std(1).filled(0)
+    for row in rows:
+        is_near = abs(x[:, row] - means[:, row - 1]) <= tolerance
+        if is_near.all() and (x[:, :row] != x[:, [row]]).all(1).any():
+            yield row, f"`{names[0]}` is the mean of the rows above"
+
+
+def _find_closing_words(block: RowBlock, rows: range) -> Iterator[tuple[int, str]]:
+    """Yields those of `rows` that begin with a word below numbers, or refuses them.
+
+    The numbers are typically those of the patients, in a column that is not in use.
+    """
+    file, counts = block.file, Counter(block.file.reader.schema.names)
+    names = [name for name in counts if counts[name] == 1][:NUM_FIRST_COLUMNS]
+    table, used = file.reader.read(block.position, names), file.find_stored(file.types)
+    for row in rows:
+        cells = ((name, table[name][row].as_py()) for name in names)
+        name, cell = next((x for x in cells if x[1] not in (None, "")), ("", None))
+        if not isinstance(cell, str) or re.search(r"\d", cell) or cell in MISSING_WORDS:
+            continue
+        word, column = shorten(cell.strip()), table[name]
+        # A word that occurs again in its column is probably an ordinary value.
+        is_summary = SUMMARY_WORD.fullmatch(word) and column.to_pylist().count(cell) < 2
+        if is_summary and not file.rules.misreads_cells:
+            raise DataError(
+                f"{block.locate(row)}: `{word}` begins a row that summarizes the "
+                "others: delete all such rows, or move it up if it is an example"
+            )
+        texts = ColumnType("numbers").strip(column[:row][-NUM_LAST_ROWS:]).drop_null()
+        is_numeric = all(parse_number(x.as_py()) is not None for x in texts)
+        if is_numeric and len(texts) >= MIN_SUMMANDS and name not in used.values():
+            yield row, f"`{word}` ends a column of numbers"
 
 
 def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
@@ -79,7 +157,7 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
     return bool(is_sum) and num_largest == 1 and num_summands >= MIN_SUMMANDS
 
 
-def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
+def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[Doubt]:
     """Yields warnings about the values of categories and classes.
 
     A warning is given for values that look alike, for a word such as `NA` that is read
@@ -94,21 +172,24 @@ def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
         for value in values:
             spellings[re.sub(r"\s|\.0*$", "", fold_name(value))].append(shorten(value))
         if alike := next((each for each in spellings.values() if len(each) > 1), None):
-            yield (
+            message = (
                 f"column `{name}` has {join_words(alike[:3], 'and')}, which look alike "
                 "but count as different: if they are the same, write them in one way"
             )
+            yield as_doubt("alike", name, message)
         if words := [each for each in values if each and each in (*MISSING_WORDS, "?")]:
-            yield (
+            message = (
                 f"`{words[0]}` in column `{name}` counts as a name: if it means "
                 "missing, list it in `missing_values`"
             )
+            yield as_doubt("missing_word", name, message)
     untrained = [value for value, count in stats.target_counts if not count]
     is_whole = layout.has_text_target or not any(value % 1 for value in untrained)
     # Targets with fractions are probabilities and not classes, so they get no warning.
     if untrained and is_whole:
         names = [shorten(str(value).removesuffix(".0")) for value in untrained[:3]]
-        yield (
+        message = (
             f"`{layout.target}` has {join_words(names, 'and')} only in held-out rows, "
             "and cannot be learned: check the spelling, or hold out other rows"
         )
+        yield as_doubt("untrained", layout.target, message)

@@ -33,8 +33,10 @@ from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.description import get_digests
+from diamond.runtime.tables.files.cells import widen_as_written
 from diamond.runtime.tables.files.columns import read_numbers, read_strings
 from diamond.runtime.tables.files.digests import hash_file_ends
+from diamond.runtime.tables.files.foreign import ENDINGS
 from diamond.runtime.tables.files.pieces import iter_pieces
 from diamond.runtime.tables.files.reading import Reading
 from diamond.runtime.tables.files.source import RowBlock
@@ -129,6 +131,14 @@ def choose_class_encoding(
     return ClassEncoding(int(targets[-1]) + 1)
 
 
+def _reads_as_format_3(blocks: Sequence[RowBlock]) -> bool:
+    """Returns whether a run must remember that it reads its files as format 3 did."""
+    file = blocks[0].file
+    is_foreign = any(block.file.path.suffix.lower() in ENDINGS for block in blocks)
+    is_affected = is_foreign or bool(file.described)
+    return is_affected and file.rules.misreads_cells and not file.rules.lacks_cohorts
+
+
 class ExampleReader:
     """Reads the examples of a table one block at a time.
 
@@ -203,6 +213,7 @@ class ExampleReader:
                 "survey": stats._replace(target_counts=()),
                 "classes": self.class_encoding.values,
                 **(old_formats.FORMAT_1_MARKER if is_guessed else {"reading": saved}),
+                **(old_formats.FORMAT_3_MARKER if _reads_as_format_3(blocks) else {}),
             },
         )
 
@@ -319,6 +330,9 @@ class ExampleReader:
                 f"{block.locate(row)}: target `{name}` has missing values: fill them "
                 "in, or set `missing = drop`"
             )
+        # A survival curve has a grid of times, on which a time of 0.3 must lie exactly.
+        if self._roles.amount == "time" and not block.file.rules.misreads_cells:
+            column = widen_as_written(column)
         with block.wrap_errors(name):
             if self.encoder.layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))
