@@ -3,9 +3,13 @@
 Every canary has a parameter of its own, and a gradient far beyond the clip. A coin
 decides whether its row is blank. Half of the canaries choose a threshold on the final
 parameters, and on the others Clopper and Pearson's intervals give the bound.
+
+In a second audit, a canary is a person with 30 rows of a table. The same scheme is
+trained with the person as its unit, and with the row.
 """
 
 import tempfile
+from pathlib import Path
 from unittest import mock
 
 import jax.numpy as jnp
@@ -17,6 +21,7 @@ import diamond
 from diamond.runtime.privacy.sampling import Sampling
 
 EPSILON, DELTA, NUM_CANARIES, RISK = 3.0, 1e-5, 8000, 0.05
+PERSON_ROWS = 30
 
 
 class Scores(nnx.Module):
@@ -58,7 +63,44 @@ def audit(noise_share: float) -> float:
             data=diamond.dataset(rows, batch=NUM_CANARIES // 8, held_out=0),
             progress=False,
         )
-        scores = np.asarray(result.load_model().scores[...])
+        return judge_scores(result.load_model(), is_planted)
+
+
+def audit_persons(unit: str) -> float:
+    """Trains on planted persons, and returns the lower bound for a whole person."""
+    is_planted = np.random.default_rng(0).random(NUM_CANARIES) < 0.5
+    rows = "".join(f"p{i},{i},{int(x)},0\n" for i, x in enumerate(is_planted))
+    table = diamond.Table(
+        "visits.csv",
+        target="outcome",
+        inputs=("index", "is_planted"),
+        group="patient",
+        batch=NUM_CANARIES // 2,
+        held_out=0,
+    )
+    text = "patient,index,is_planted,outcome\n" + rows * PERSON_ROWS
+    train = diamond.Train(
+        diamond.Call("sgd", (("lr", 1.0),)),
+        steps=40,
+        privacy=diamond.Private(EPSILON, DELTA, unit=unit),
+    )
+
+    def loss(model: Scores, batch: dict) -> jnp.ndarray:
+        index, mark = batch["x"].T
+        return raise_own_score(model, {"index": index.astype(int), "is_planted": mark})
+
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, table.files).write_text(text)
+        scheme = diamond.Scheme("audit", data=table, train=train)
+        result = diamond.run(
+            scheme, f"{folder}/run", folder, model=Scores, loss=loss, progress=False
+        )
+        return judge_scores(result.load_model(), is_planted)
+
+
+def judge_scores(model: Scores, is_planted: np.ndarray) -> float:
+    """Returns the lower bound on epsilon that a trained model's scores give."""
+    scores = np.asarray(model.scores[...])
     threshold = max(
         np.quantile(scores[::2], np.linspace(0.3, 0.995, 140)),
         key=lambda x: bound_epsilon(scores[::2] > x, is_planted[::2]),
@@ -71,3 +113,6 @@ def main() -> None:
         print(
             f"{share:.0%} of the noise: epsilon >= {audit(share):.2f}, of {EPSILON:g}"
         )
+    for unit in ("person", "row"):
+        bound = audit_persons(unit)
+        print(f"persons, with `unit = {unit}`: epsilon >= {bound:.2f}, of {EPSILON:g}")

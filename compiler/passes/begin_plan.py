@@ -12,7 +12,12 @@ from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_segments, sort_replicas
 from diamond.dsl.vocabulary import Coded, Ensemble, Population, Quorum, Scheme
-from diamond.dsl.vocabulary.queries.roles import find_site_axis, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    count_unit_rows,
+    find_person_column,
+    find_site_axis,
+    iter_strategies,
+)
 
 
 def begin_plan(
@@ -44,6 +49,7 @@ def begin_plan(
         seed=scheme.train.seed,
         offload=scheme.train.offload,
         example_clip=None if privacy is None else privacy.clip,
+        person_rows=count_unit_rows(scheme) if find_person_column(scheme) else None,
         skip_spikes=scheme.train.skip_spikes,
     )
 

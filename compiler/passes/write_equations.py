@@ -80,7 +80,9 @@ def _write_gradient(plan: Plan) -> Iterator[str]:
     """Yields the forward and backward pass over one device's part of the batch."""
     num_examples = plan.repeats * plan.batch // plan.num_batch_shards
     if (clip := plan.example_clip) is not None:
-        yield f"g_i = gradient at x of each of up to {num_examples} secretly drawn rows"
+        count, rows = num_examples // (plan.person_rows or 1), plan.person_rows
+        units = f"persons, as a mean over {rows} of their rows" if rows else "rows"
+        yield f"g_i = gradient at x of each of up to {count} secretly drawn {units}"
         yield f"g = (sum of g_i min(1, {clip:g}/|g_i|) + noise) / their expected number"
         return
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)

@@ -86,6 +86,8 @@ class Plan:
             for each member that it replaces.
         offload: What stays in host memory, as in `Train.offload`.
         example_clip: Under `privacy`, the maximum norm of one example's gradient.
+        person_rows: If `privacy` protects persons, the number of consecutive rows of a
+            batch that belong to one person. They are clipped as one example.
         skip_spikes: The threshold for skipping a step, as in `Train.skip_spikes`.
         idle_shares: For each stage of a pipeline, the share of the gradient's time for
             which it waits. It is empty until the step's work has been counted.
@@ -129,6 +131,7 @@ class Plan:
     skip_spikes: float | None = None
     idle_shares: tuple[float, ...] = ()
     stage_blocks: tuple[int, ...] = ()
+    person_rows: int | None = None
 
     @property
     def axis_sizes(self) -> dict[str, int]:

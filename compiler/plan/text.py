@@ -37,7 +37,10 @@ _KEYWORD_BY_FIELD = {
 # Fields that are serialized in Diamond source syntax, e.g. "local(every = 8)".
 _TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "optimizer")
 # Written only if set, as for an adaptive period, a private run or a pipeline.
-_RARE_FIELDS = ("course", "example_clip", "skip_spikes", "idle_shares", "stage_blocks")
+_RARE_FIELDS = (
+    *("course", "example_clip", "person_rows", "skip_spikes"),
+    *("idle_shares", "stage_blocks"),
+)
 
 
 def format_plan(plan: Plan) -> str:

@@ -195,7 +195,9 @@ def make_sharded_model(
     hidden -= {find_strategy_axis(plan.axes, Zero)}
     make_model: Callable[..., ShardedModel] = ShardedModel
     if plan.example_clip is not None:
-        make_model = partial(PrivateModel, max_norm=plan.example_clip)
+        make_model = partial(
+            PrivateModel, max_norm=plan.example_clip, unit_rows=plan.person_rows or 1
+        )
     return make_model(
         tuple(axis for axis in plan.axes if axis not in hidden),
         plan.tensors,

@@ -22,6 +22,7 @@ from diamond.dsl.vocabulary.data import (
 from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.dsl.vocabulary.phases import DataLength, Percent, Scheduled
 from diamond.dsl.vocabulary.queries.regime import has_clusters
+from diamond.dsl.vocabulary.queries.roles import find_person_column
 from diamond.dsl.vocabulary.scheme import Scheme
 
 RESERVED_VARIABLES = "messages", "tools", "add_generation_prompt"
@@ -41,8 +42,10 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
     splits_rows = isinstance(table.held_out, float | int) and table.held_out > 0
     subject = "files are" if isinstance(table.held_out, str) else "nothing is"
     for argument, column in (("group", table.group), ("time", table.time)):
-        is_cluster = argument == "group" and has_clusters(scheme.model)
-        if column and not splits_rows and not is_cluster:
+        has_other_use = argument == "group" and (
+            has_clusters(scheme.model) or find_person_column(scheme)
+        )
+        if column and not splits_rows and not has_other_use:
             yield warn_no_effect(
                 f"`{argument}` has no effect: {subject} held out",
                 ("data", argument),

@@ -27,7 +27,12 @@ from diamond.dsl.vocabulary.parallelism import (
     Rows,
     Zero,
 )
-from diamond.dsl.vocabulary.queries.roles import find_site_axis, iter_strategies
+from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.queries.roles import (
+    find_person_column,
+    find_site_axis,
+    iter_strategies,
+)
 from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -60,6 +65,12 @@ def check_privacy(scheme: Scheme) -> Iterator[Finding]:
 
 
 def _iter_leaks(scheme: Scheme) -> Iterator[Conflict]:
+    privacy = scheme.train.privacy
+    assert privacy is not None
+    if privacy.unit == "person" and not find_person_column(scheme):
+        reason = "`unit = person` for this data: nothing says whose row each is"
+        advice = "use `data table`, with the column of the persons' IDs as `group`"
+        yield ("train", "privacy", "unit"), reason, advice
     if getattr(scheme.model, "norm", None) == "batchnorm":
         reason = "`batchnorm`: its statistics mix the examples, and have no noise"
         other = "layernorm" if isinstance(scheme.model, ResNet) else "none"
@@ -120,11 +131,13 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
     sees only one run, and the runtime adds up what all runs have spent.
     """
     policy, train = scheme.policy, scheme.train
-    if policy is None or (policy.epsilon is None and policy.delta is None):
+    if policy is None or not (policy.epsilon or policy.delta or policy.group):
         return
     labels = ((("policy", "epsilon"), "the policy"),)
     if policy.epsilon is None or policy.delta is None:
         message = "a policy needs both `epsilon` and `delta`, as neither holds alone"
+        if not (policy.epsilon or policy.delta):
+            message = "a policy's `group` is the unit of its `epsilon`, but it has none"
         yield Finding("D211", message, ("policy",), "e.g. `epsilon = 8; delta = 1e-4`")
         return
     if train.privacy is None and scheme.model is None and scheme.data is None:
@@ -140,6 +153,7 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
             message = f"`{name}` is {wanted:g}, but the policy allows {limit:g} in all"
             path = ("train", "privacy", name)
             yield Finding("D211", message, path, f"at most {limit:g}", labels=labels)
+    yield from check_person(scheme, policy)
     for name in ("keep", "stop"):
         if getattr(train, name) is not None:
             message = (
@@ -148,6 +162,22 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
             )
             path = ("train", name)  # type: ignore[assignment]
             yield Finding("D211", message, path, help="remove it", labels=labels)
+
+
+def check_person(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
+    """Rejects a private scheme that does not protect the persons of the policy."""
+    column = find_person_column(scheme)
+    if not policy.group or (column or "").casefold() == policy.group.casefold():
+        return
+    unit = f"each `{column}`" if column else "single examples"
+    yield Finding(
+        "D211",
+        f"the run protects {unit}, but the policy requires each `{policy.group}`",
+        ("data",),
+        help=f"start a new run on a table with `group = {policy.group}`, and without "
+        "`unit = row`",
+        labels=((("policy", "group"), "the policy"),),
+    )
 
 
 def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:

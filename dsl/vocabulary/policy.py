@@ -35,6 +35,11 @@ class Policy(Term):
     tokenizer could make a window's tokens cover little text, so `models` must also list
     that model. Adding either setting lets a refused run resume with the same budget.
 
+    With `group = patient`, a scheme must protect the persons that this column names.
+    The site names the column, since a scheme could otherwise group by one that differs
+    in every row. If the site's description renames it, write the name that the scheme
+    uses.
+
     Batch statistics always leave uncompressed, whatever `compression` lists.
 
     Under `join`, `bytes` and `daily` count every message with its headers, and the
@@ -150,4 +155,10 @@ class Policy(Term):
         "`epsilon` protects; by default, `epsilon` refuses text",
         default=None,
         minimum=1,
+    )
+    group: str | None = arg(
+        "column of a table that identifies a person, who is then the unit that "
+        "`epsilon` protects; by default, a row may be that unit",
+        default=None,
+        allows_bare_name=True,
     )

@@ -17,6 +17,16 @@ class Private(Term):
     Each step takes a secret random sample whose expected size is the data's `batch`,
     clips the gradient of every example, and adds Gaussian noise to their sum.
 
+    If a table has a `group`, such as a patient's ID, the protected unit is the person.
+    The data's `batch`, an epoch and a site's number of examples then count persons. A
+    step reads `rows` rows of each sampled person, and clips the mean of their
+    gradients. It chooses these rows at random, and repeats some if the person has
+    fewer. So all persons weigh the same, however many rows they have. A row without an
+    ID is refused, unless `missing = drop` leaves it out. A simulated `partition` keeps
+    each person at one site. Sites with files of their own cannot tell that they share a
+    person, whose `epsilon` and `delta` then add up. A run that has begun keeps its
+    unit.
+
     In a very short run, the probability that a given row is ever sampled may be close
     to `delta`. The guarantee would then hold with hardly any noise, and leave the
     sampled rows unprotected. So Diamond calibrates the noise for a `delta` of at most a
@@ -35,8 +45,8 @@ class Private(Term):
     A gradient that is not finite silently counts as zero.
 
     A resumed run may change its number of microbatches, `accumulate`. It cannot change
-    `epsilon`, `delta`, `batch`, the number of its rows, or how its groups of devices
-    and its processes divide a batch. Its `steps` can grow only by those of the
+    `epsilon`, `delta`, its unit, `batch`, the number of its rows, or how its groups of
+    devices and its processes divide a batch. Its `steps` can grow only by those of the
     additional 5% that no repeat has used.
 
     Diamond guesses some things from the values of a file. One `1,5` makes every `1,234`
@@ -69,4 +79,15 @@ class Private(Term):
     )
     clip: float = arg(
         "maximum norm of one example's gradient", default=1.0, exclusive_minimum=0.0
+    )
+    unit: str | None = arg(
+        "what `epsilon` protects; by default, the person if a table has a `group`",
+        default=None,
+        choices=("row", "person"),
+    )
+    rows: int = arg(
+        "number of rows that a step reads of each sampled person",
+        default=8,
+        minimum=1,
+        maximum=1024,
     )

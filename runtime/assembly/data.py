@@ -28,6 +28,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     SITE,
     count_sites,
     find_party_axis,
+    find_person_column,
     get_partition,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -339,6 +340,7 @@ def _make_opener(
         pretrained=train.pretrained,
         partition=partition,
         is_private=train.privacy is not None,
+        has_persons=find_person_column(scheme) is not None,
         rules=rules,
     )
     return _Opener(scheme, options, limits, descriptions)

@@ -7,6 +7,7 @@ columns' means, is collected here for the run's `inputs.json`.
 """
 
 import functools
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -37,7 +38,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.homes import find_home
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
@@ -51,7 +52,21 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
     if run_dir is None:
         return CURRENT
     peers.run_on_first(find_home(run_dir).refresh)
-    return find_rules(peers.run_on_first(RunDirectory(run_dir).find_old_format))
+    rules = find_rules(peers.run_on_first(RunDirectory(run_dir).find_old_format))
+    # A private run's checkpoints may all be newer than the run, or it may have none
+    # yet. Its budget says what its steps have protected in any case.
+    protects_rows = peers.run_on_first(functools.partial(_has_sampled_rows, run_dir))
+    return rules._replace(protects_rows=protects_rows)
+
+
+def _has_sampled_rows(run_dir: Path) -> bool:
+    """Returns whether a private run has taken steps that protect single rows."""
+    if not os.path.lexists(run_dir / PRIVACY_FILE):
+        return False
+    from diamond.runtime.privacy.ledger import ROW, read_ledger
+
+    bookings = read_ledger(run_dir / PRIVACY_FILE).runs.values()
+    return any(x.num_drawn and x.unit == ROW for x in bookings)
 
 
 def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
@@ -59,8 +74,10 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
 
     Earlier releases built some pretrained models differently. They also read a table's
     `inputs = []` as all columns, whereas it now means none in learning by sums. The
-    run's checkpoints fit only the model and the columns that it began with.
+    run's checkpoints fit only the model and the columns that it began with. A private
+    run also keeps the unit that it has protected so far.
     """
+    scheme = options.rules.keep_unit(scheme, options.log)
     if options.rules.misreads_configs and scheme.train.pretrained:
         from diamond.runtime.hub.pretrained.start import keep_format_1_model
 

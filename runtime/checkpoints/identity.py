@@ -33,7 +33,11 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Percent, Range, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import has_population, unset_may_differ
+from diamond.dsl.vocabulary.queries.roles import (
+    find_person_column,
+    has_population,
+    unset_may_differ,
+)
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import (
     BLOCKS_KEY,
@@ -413,9 +417,14 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields["train.clip"] = str(train.clip)
     if train.skip_spikes is not None:
         fields["train.skip_spikes"] = str(train.skip_spikes)
-    for name in ("average", "adapt", "privacy"):
+    for name in ("average", "adapt"):
         if (term := getattr(train, name)) is not None:
             fields[f"train.{name}"] = to_text(term)
+    if train.privacy is not None:
+        # A checkpoint that names no unit protects rows, even if its table has a
+        # `group`.
+        unit = "person" if find_person_column(scheme) else None
+        fields["train.privacy"] = to_text(dataclasses.replace(train.privacy, unit=unit))
     if train.pretrained is not None:
         fields["train.pretrained"] = train.pretrained
     if train.groups:

@@ -20,7 +20,11 @@ from numpy.typing import NDArray
 from diamond.dsl.vocabulary.base.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table, Text
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import list_cohort_settings
+from diamond.dsl.vocabulary.queries.roles import (
+    find_person_column,
+    list_cohort_settings,
+)
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Framing, LogFn
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.system.notes import as_warning
@@ -68,6 +72,8 @@ class Rules(NamedTuple):
             Windows-1252. A number in single precision keeps its rounding error when it
             is converted to another unit or read as a time of survival, and a closing
             row of means is an example.
+        protects_rows: Differential privacy protects single rows, even if the table has
+            a `group`.
     """
 
     widens_integers: bool = False
@@ -80,6 +86,7 @@ class Rules(NamedTuple):
     misreads_chats: bool = False
     draws_windows: bool = False
     misreads_cells: bool = False
+    protects_rows: bool = False
 
     def narrow(self, config: object) -> "Rules":
         """Returns the rules that apply to the data with the settings `config`.
@@ -112,9 +119,24 @@ class Rules(NamedTuple):
             return replace(config, inputs=Unlisted())
         return config
 
+    def keep_unit(self, scheme: Scheme, log: LogFn) -> Scheme:
+        """Returns the scheme with the unit of privacy that its run began with."""
+        privacy, column = scheme.train.privacy, find_person_column(scheme)
+        if not (self.protects_rows and column and privacy and privacy.unit is None):
+            return scheme
+        warning = as_warning(
+            f"this run began with the row as its unit of privacy, and keeps it: to "
+            f"protect each `{column}`, train in a new directory"
+        )
+        log(warning)
+        train = replace(scheme.train, privacy=replace(privacy, unit="row"))
+        return replace(scheme, train=train)
+
 
 CURRENT = Rules()
-FORMAT_3 = Rules(misreads_chats=True, draws_windows=True, misreads_cells=True)
+FORMAT_3 = Rules(
+    misreads_chats=True, draws_windows=True, misreads_cells=True, protects_rows=True
+)
 FORMAT_2 = FORMAT_3._replace(lacks_cohorts=True, keeps_rough_errors=True)
 FORMAT_1 = Rules(*[True] * len(Rules._fields))
 

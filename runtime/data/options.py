@@ -43,6 +43,8 @@ class ReadOptions:
             Classes of images are numbered like them.
         lacks_weights: Whether zeros take the place of the weights in the directory of
             a pretrained transformer, for a session that is never trained.
+        has_persons: Whether the training examples of a table are the persons that its
+            `group` names, since differential privacy protects those (`persons.py`).
     """
 
     root: Path = Path()
@@ -58,3 +60,4 @@ class ReadOptions:
     lacks_weights: bool = False
     steps: int = Train().steps
     head_labels: tuple[str, ...] = ()
+    has_persons: bool = False

@@ -10,6 +10,7 @@ noise was calibrated for. A run passes through it in this order:
 2. `method.py` gives the step the shapes of a padded sample, and hides its loss.
 3. `budget.py` books the run's epsilon and delta in the files of `ledger.py`, together
    with the words of `promise.py`, which tell the user what is protected.
+   `units.py` checks that the data's examples are the units of that promise.
 4. `accounting.py` finds how much noise keeps that promise over all steps.
 5. For each step, `budget.py` counts one more sample, and `sampling.py` draws it.
 

@@ -11,6 +11,7 @@ the rows, for some of the devices of one process. Each part has a count of its o
 """
 
 import contextlib
+import datetime
 import math
 import secrets
 import threading
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.legality.policy import check_window
+from diamond.dsl.legality.privacy import check_person
 from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
@@ -29,6 +31,7 @@ from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.ledger import (
+    ROW,
     Booking,
     edit_ledger,
     locate_budget,
@@ -40,6 +43,7 @@ from diamond.runtime.privacy.promise import (
     write_promise,
 )
 from diamond.runtime.privacy.sampling import PrivateBatches, Sampling
+from diamond.runtime.privacy.units import check_units, name_unit
 from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.system.notes import as_warning
 
@@ -136,13 +140,19 @@ def check_budgets(
     name = next(iter(read_ledger(run_dir / PRIVACY_FILE).runs), "")
     booking = Booking(privacy.epsilon, privacy.delta, 0, {})
     for path, policy in policies.items():
-        for finding in check_window(scheme, policy):
+        for finding in (*check_window(scheme, policy), *check_person(scheme, policy)):
             raise SetupError(f"{finding.message}: {finding.help}")
         ledger = read_ledger(locate_budget(path))
         ledger.check_room(name, booking, policy)
         if policy.epsilon is not None:
             spent = ledger.count_spent("epsilon", name)
             note(f"other runs have spent {spent:g} of epsilon = {policy.epsilon:g}")
+        if policy.group and any(x.unit == ROW for x in ledger.runs.values()):
+            warning = as_warning(
+                "some of those runs have protected only rows, and may have spent more "
+                f"on a `{policy.group}` who has several"
+            )
+            note(warning)
     if not keeps_evaluations(policies.values()):
         warning = as_warning(
             "no policy with an `epsilon` applies, so nothing adds this run to "
@@ -224,6 +234,7 @@ class Budget:
                     "model of the last checkpoint, set `steps` to its step"
                 )
             booked.sampling |= wanted.sampling
+            booked.study = wanted.study
             booked.drawn |= {part: n + count for part, n in drawn.items()}
         return count
 
@@ -252,7 +263,8 @@ def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
 def _check_unchanged(booked: Booking, wanted: Booking) -> None:
     """Raises `SetupError` if a resumed run would need other noise than it has had."""
     before, after = (
-        {"epsilon": x.epsilon, "delta": x.delta, "steps": x.steps, **x.sampling}
+        {name: getattr(x, name) for name in ("unit", "epsilon", "delta", "steps")}
+        | x.sampling
         for x in (booked, wanted)
     )
     # A process knows the numbers of rows only of its own sites, so the two bookings may
@@ -335,8 +347,15 @@ def open_batches(
         )
     steps, privacy = scheme.train.steps, sampling.privacy
     numbers = _list_numbers(sampling, data, num_processes)
+    check_units(scheme, data, note)
     wanted = Booking(
-        privacy.epsilon, privacy.delta, count_allowed_steps(steps), numbers
+        privacy.epsilon,
+        privacy.delta,
+        count_allowed_steps(steps),
+        numbers,
+        unit=name_unit(scheme),
+        study=scheme.name,
+        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
     )
     with edit_ledger(path) as ledger:
         name, booked = next(iter(ledger.runs.items()), (secrets.token_hex(8), wanted))
@@ -348,7 +367,8 @@ def open_batches(
             )
         if booked.num_drawn:
             _check_unchanged(booked, replace(wanted, steps=booked.steps))
-            wanted = replace(booked, sampling=booked.sampling | numbers)
+            numbers = booked.sampling | numbers
+            wanted = replace(booked, sampling=numbers, study=scheme.name)
             sampling = _keep_max_sample(sampling, booked)
         wanted.sampling[_MAX_SAMPLE] = sampling.max_sample
         if steps > wanted.steps:

@@ -30,8 +30,12 @@ from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import LEDGER_FILE, PRIVACY_FILE
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
-FORMAT = 1
+# A file of format 1 lacks `Ledger.budgets`, and all fields of a `Booking` after
+# `drawn`. Their defaults describe it rightly: its runs protect rows, and sent no noisy
+# metrics.
+FORMAT = 2
 MAX_LEDGER_BYTES = 2**24
+ROW = "row"
 
 
 @dataclass
@@ -47,6 +51,13 @@ class Booking:
         drawn: The number of steps that are used up, by the index of a *part*. A part is
             the share of each batch that some devices sample from their own slice of the
             rows (`sampling.py`).
+        unit: What the run protects. That is `ROW` for single examples of any kind, or
+            else a person with the name of the column that identifies them.
+        study: The name of the run's scheme, if it is known.
+        date: The day on which the run began, as in 2024-03-31, if it is known.
+        evaluations: The number of evaluations that the noise on held-out metrics is
+            calibrated for (`metrics.py`).
+        evaluated: The number of those that are used up.
     """
 
     epsilon: float
@@ -54,13 +65,21 @@ class Booking:
     steps: int
     sampling: dict[str, Any]
     drawn: dict[str, int] = field(default_factory=dict)
+    unit: str = ROW
+    study: str = ""
+    date: str = ""
+    evaluations: int = 0
+    evaluated: int = 0
 
     def __post_init__(self) -> None:
         for number in (self.epsilon, self.delta):
             if not 0 < number < math.inf:
                 raise ValueError("a number is out of range")
         check_type(dict, self.sampling)
-        for count in (self.steps, *check_type(dict, self.drawn).values()):
+        for text in (self.unit, self.study, self.date):
+            check_type(str, text)
+        drawn = check_type(dict, self.drawn).values()
+        for count in (self.steps, self.evaluations, self.evaluated, *drawn):
             check_count(count)
 
     @property
@@ -77,10 +96,13 @@ class Ledger:
         runs: The booking of each run, under a random name that identifies the run.
         promise: The run's privacy guarantee, as `diamondc status` and `diamondc report`
             show it. It is empty in a policy's file.
+        budgets: At a site that has joined a coordinator, the paths of its policies'
+            files of this kind, relative to the run's directory.
     """
 
     runs: dict[str, Booking] = field(default_factory=dict)
     promise: dict[str, Any] = field(default_factory=dict)
+    budgets: list[str] = field(default_factory=list)
 
     def count_spent(self, name: str, run: str) -> float:
         """Returns the `epsilon` or `delta` that all runs but `run` have booked."""
@@ -142,11 +164,14 @@ def read_ledger(path: Path) -> Ledger:
         except FileNotFoundError:
             return Ledger()
         data = check_type(dict, parse_json(text))
-        if data["format"] != FORMAT:
+        if data["format"] not in (1, FORMAT):
             raise ValueError("a later release has written it")
         runs = check_type(dict, data["runs"]).items()
         bookings = {name: Booking(**each) for name, each in runs}
-        return Ledger(bookings, check_type(dict, data["promise"]))
+        budgets = [
+            check_type(str, x) for x in check_type(list, data.get("budgets", []))
+        ]
+        return Ledger(bookings, check_type(dict, data["promise"]), budgets)
 
 
 @contextlib.contextmanager

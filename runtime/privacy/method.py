@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 import jax
 
+from diamond.dsl.vocabulary.queries.roles import find_person_column
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.privacy.budget import (
     count_allowed_steps,
@@ -63,8 +64,9 @@ class PrivateGradients(Method):
         noise = describe_noise(sampling, session.data, count_allowed_steps(steps))
         first, *rest = format_promise(make_promise(session.scheme))
         padded = sampling.num_parts * sampling.room
+        units = "persons" if find_person_column(session.scheme) else "examples"
         size = (
-            f"a step samples {sampling.batch:,} examples on average, and is padded to "
+            f"a step samples {sampling.batch:,} {units} on average, and is padded to "
             f"{padded:,}"
         )
         return "\n  ".join([TITLE, first, noise, size, *warn_of_delta(sampling), *rest])

@@ -14,6 +14,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.dsl.vocabulary import Chats, Images, Policy, Scheme, Table, Text
 from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.roles import find_person_column
 from diamond.runtime.failures import SetupError
 from diamond.runtime.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.storage.run_layout import PRIVACY_FILE
@@ -75,7 +76,10 @@ def make_promise(
         _CHOSEN: scheme.train.keep or scheme.train.stop,
         _OLD_FILES: False,
     }
-    used = _list_outside(earlier or {})
+    used, column = _list_outside(earlier or {}), find_person_column(scheme)
+    unit = _UNITS.get(type(scheme.data), _ANY_UNIT)
+    if column:
+        unit = f"one person, with all the rows that have their `{column}`"
     outside = [
         *(line for line, applies in lasting.items() if applies or line in used),
         "the numbers of rows, the shape of an example, the highest class or token in "
@@ -98,7 +102,7 @@ def make_promise(
     return {
         "epsilon": privacy.epsilon,
         "delta": privacy.delta,
-        "unit": _UNITS.get(type(scheme.data), _ANY_UNIT),
+        "unit": unit,
         "outside": outside,
     }
 
@@ -107,6 +111,11 @@ def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:
     """Yields the further exceptions that apply if the data is a table."""
     if not isinstance(table := scheme.data, Table):
         return
+    if find_person_column(scheme):
+        yield (
+            "the numbers of persons; and a person who is at several sites, or has "
+            "several IDs, counts once for each, so their epsilons and deltas add up"
+        )
     yield (
         "how the table's files are written, such as their quotes and the types of "
         "their columns, which is detected from the rows unless the scheme states it"

@@ -13,6 +13,10 @@ in the same process. Each part is sampled from its own fixed slice of its site's
 every row is taken with the same probability, and the sample is padded to a fixed size.
 The slices do not overlap, so no row reaches two groups, and no process has to tell
 another which rows it drew.
+
+If the run protects persons, its data lists one row for each (`data/persons.py`), so all
+that is said here of rows holds for persons. Only the finished sample is widened to a
+fixed number of rows of each person.
 """
 
 import math
@@ -29,6 +33,7 @@ from diamond.compiler.step.privacy.secret_noise import KEY_WORDS
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.vocabulary import Private, Scheme
+from diamond.dsl.vocabulary.queries.roles import count_unit_rows
 from diamond.runtime.data.array_dataset import ArrayDataset, RationedBatches
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
@@ -37,6 +42,7 @@ from diamond.runtime.data.dataset import (
     concat_batches,
     make_batch_shapes,
 )
+from diamond.runtime.data.persons import PersonDataset
 from diamond.runtime.data.python.user_datasets import UserDataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites.dataset import SiteDataset
@@ -109,6 +115,8 @@ class Sampling:
             noise.
         site_rows: The number of training rows at each site. Without sites, its one
             entry counts all training rows.
+        unit_rows: The number of rows that a step reads of each sampled person, or 1 if
+            the run protects rows.
     """
 
     privacy: Private
@@ -119,6 +127,7 @@ class Sampling:
     num_devices: int
     group_size: int
     site_rows: tuple[int, ...]
+    unit_rows: int = 1
 
     @property
     def parts_per_site(self) -> int:
@@ -127,7 +136,8 @@ class Sampling:
 
     def pad_shapes(self, data: Dataset) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes of the examples that a step takes."""
-        return make_batch_shapes(data.example_shapes(), self.num_parts * self.room)
+        num_rows = self.num_parts * self.room * self.unit_rows
+        return make_batch_shapes(data.example_shapes(), num_rows)
 
     def find_sigma(self, site: int, steps: int) -> float:
         """Returns the noise with which a site can take `steps` steps within its budget.
@@ -169,7 +179,8 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     room = math.ceil(max_sample / multiple) * multiple
     num_parts = num_devices // part_size
     fields = batch, num_parts, max_sample, room, num_devices, group_size
-    return Sampling(scheme.train.privacy, *fields, tuple(site_rows))
+    unit_rows = count_unit_rows(scheme)
+    return Sampling(scheme.train.privacy, *fields, tuple(site_rows), unit_rows)
 
 
 class PrivateBatches(RationedBatches):
@@ -216,7 +227,8 @@ class PrivateBatches(RationedBatches):
 
         `step` is ignored, since a sample must not be reproducible.
         """
-        room, num_parts = self._sampling.room, self._sampling.num_parts
+        sampling = self._sampling
+        room, num_parts = sampling.room * sampling.unit_rows, sampling.num_parts
         start, stop, _ = rows.indices(num_parts * room)
         # If two processes drew the same part, both could pick the same row. That row
         # would then affect the step twice as much as the noise allows for.
@@ -250,6 +262,10 @@ class PrivateBatches(RationedBatches):
         # Padding is computed like any example, so the duration of a step does not
         # reveal the size of the sample.
         rows = own[np.pad(chosen, (0, room - len(chosen)))]
+        if isinstance(data, PersonDataset):
+            uniform = draw_secret_bits(room) * 2.0**-64
+            rows = data.choose_rows(rows, sampling.unit_rows, uniform)
+        is_chosen = np.arange(len(rows)) < len(chosen) * sampling.unit_rows
         # Each device adds up its examples' gradients times this weight, and the devices
         # then take their mean. The result is the sum of all gradients divided by the
         # expected size of the batch. Dividing by the actual size would reveal that
@@ -257,8 +273,8 @@ class PrivateBatches(RationedBatches):
         weight = sampling.num_devices / sampling.batch
         sigma = sampling.find_sigma(site, self._steps) / math.sqrt(sampling.group_size)
         return data.read_to_train(rows, draw_secret_bits) | {
-            WEIGHTS: np.float32(weight) * (np.arange(room) < len(chosen)),
-            NOISE_SCALES: np.full(room, weight * sigma, np.float32),
-            KEYS: draw_secret_bits(room, KEY_WORDS // 2).view(np.uint32),
-            EXAMPLE_INDICES: draw_secret_bits(room).astype(np.uint32),
+            WEIGHTS: np.float32(weight) * is_chosen,
+            NOISE_SCALES: np.full(len(rows), weight * sigma, np.float32),
+            KEYS: draw_secret_bits(len(rows), KEY_WORDS // 2).view(np.uint32),
+            EXAMPLE_INDICES: draw_secret_bits(len(rows)).astype(np.uint32),
         }

@@ -7,7 +7,8 @@ and the secret key k:
 
     g = sum_i w_i g_i min(1, C / |g_i|) + s C z(k)
 
-An example whose gradient is not finite counts as zero. The standard normal noise z(k)
+If the run protects persons, an example is several consecutive rows of one person. An
+example whose gradient is not finite counts as zero. The standard normal noise z(k)
 comes from the stream of the cipher ChaCha20 under the key k, which is cut into blocks
 of 16 words of 32 bits. Each block gives eight samples, of which sample j is made from
 words j and j + 8. The lowest bit of word j is the sample's sign. The other 63 bits of
@@ -34,6 +35,7 @@ from diamond.compiler.step.task import (
     split_aux,
 )
 from diamond.dsl.vocabulary import Scheme, Zero
+from diamond.dsl.vocabulary.queries.roles import count_unit_rows
 from diamond.runtime.reference.batches import Batch, count_examples, split_batch
 from diamond.runtime.reference.shards import count_devices
 from diamond.runtime.reference.state import ReferenceState
@@ -80,7 +82,7 @@ def differentiate_members(
         _, is_read = dce_jaxpr(update, [True] * len(update.outvars))
         frozen = {*frozen, *(path for i, path in enumerate(paths) if not is_read[i])}
     differentiate = functools.partial(
-        _differentiate_part, task, train.privacy.clip, frozen
+        _differentiate_part, task, train.privacy.clip, count_unit_rows(scheme), frozen
     )
     results, variables = [], list(state.variables)
     for member, (tree, shard) in enumerate(zip(params, shards, strict=True)):
@@ -96,6 +98,7 @@ def differentiate_members(
 def _differentiate_part(
     task: Task,
     max_norm: float,
+    unit_rows: int,
     frozen: Collection[str],
     params: Tree,
     variables: Tree | None,
@@ -113,8 +116,8 @@ def _differentiate_part(
     stateful = task.variables and task.variables.loss
     differentiate = _jit_gradient(task.training_loss, stateful)
     total = np.zeros(len(is_trained))
-    rows = split_batch(examples, count_examples(examples))
-    for weight, example in zip(weights, rows, strict=True):
+    units = split_batch(examples, count_examples(examples) // unit_rows)
+    for weight, example in zip(weights[::unit_rows], units, strict=True):
         tree, after = differentiate(params, variables, example)
         gradient = np.where(is_trained, flatten(tree), 0).astype(float)
         if np.isfinite(norm := float(np.linalg.norm(gradient))):
@@ -136,6 +139,7 @@ def _jit_gradient(stateless: Callable[..., Any], stateful: Any) -> Callable[...,
                 params, {k: batch[k] for k in {*batch} - {EXAMPLE_INDICES}}
             )
         value, _ = split_aux(output)
-        return value.sum if isinstance(value, Mean) else value, variables
+        num_rows = len(batch[EXAMPLE_INDICES])
+        return value.sum / num_rows if isinstance(value, Mean) else value, variables
 
     return jax.jit(jax.grad(loss, has_aux=True))

@@ -31,10 +31,15 @@ from diamond.runtime.data.dataset import (
     format_value,
 )
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.persons import group_by_person
 from diamond.runtime.data.sites.flow import Flow, make_flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.hub.imported.folder import find_folder
-from diamond.runtime.tables.files.columns import make_row_reader, read_numbers
+from diamond.runtime.tables.files.columns import (
+    hash_values,
+    make_row_reader,
+    read_numbers,
+)
 from diamond.runtime.tables.files.digests import load_or_compute
 from diamond.runtime.tables.files.forms import refuse_close_calls
 from diamond.runtime.tables.files.pieces import make_exact
@@ -64,6 +69,7 @@ from diamond.runtime.tables.rows.roles import (
     RoleReader,
     check_logarithms,
     number_clusters,
+    read_complete,
     read_events,
 )
 from diamond.runtime.tables.rows.stats import (
@@ -171,7 +177,7 @@ class ScannedTable(NamedTuple):
         else:
             arrays["x"] = OneHotRows(encoder, arrays["x"])
             held_out_rows = held_out_rows[thin_held_out(len(held_out_rows), encoder)]
-        return ArrayDataset(
+        data = ArrayDataset(
             arrays,
             train_rows=np.flatnonzero(~is_held_out),
             held_out_rows=held_out_rows,
@@ -181,6 +187,10 @@ class ScannedTable(NamedTuple):
             fingerprint=reader.fingerprint,
             dtypes={name: x.dtype for name, x in reader.make_empty_batch().items()},
         )
+        if not self.options.has_persons:
+            return data
+        ids = (read_complete(block, str(self.config.group)) for block in self.blocks)
+        return group_by_person(data, np.concatenate([*map(hash_values, ids)]))
 
     @property
     def orders_levels(self) -> bool:

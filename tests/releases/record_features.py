@@ -287,11 +287,15 @@ RECORDERS = {
     "compare": record_compare,
     "private": record_private,
     "private_files": record_private,
+    "private_group": record_private,
     "private_blocks": record_private_blocks,
     "bucket": record_bucket,
     "bucket_rows": record_bucket_rows,
     "masked": partial(record_named_sites, flags="--agreed-by Steward"),
     "private_served": partial(
+        record_named_sites, flags="--policy policy{site}.diamond"
+    ),
+    "private_served_group": partial(
         record_named_sites, flags="--policy policy{site}.diamond"
     ),
     "queued": record_stopped,

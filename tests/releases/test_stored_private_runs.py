@@ -4,17 +4,19 @@
 tests compare what is determined: the stored model, the promise and the count of draws.
 """
 
+import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.privacy.ledger import read_ledger
+from diamond.runtime.privacy.ledger import FORMAT, edit_ledger, read_ledger
 from tests.releases.expected import assert_has, assert_weights, drop_wording, read_lines
 
 COMMAND = ("run", "tiny.diamond", "--policy=policy.diamond", "--format=json")
-FEATURES = ["private", "private_files", "private_blocks"]
+FEATURES = ["private", "private_files", "private_blocks", "private_group"]
 
 
 @pytest.fixture
@@ -52,6 +54,38 @@ def test_a_private_run_opens(feature, copy_private, call_json):
 def test_the_budget_of_the_site_is_still_booked(copy_private, capsys):
     copy_private("private")
     assert_no_room_for_another_run(capsys)
+
+
+def test_a_budget_of_format_1_is_rewritten_whole(copy_private):
+    copy_private("private_group")
+    path = Path("policy.diamond.budget")
+    stored = json.loads(path.read_text())
+    with edit_ledger(path) as ledger:
+        [booking] = ledger.runs.values()
+    assert (booking.unit, booking.study, booking.date) == ("row", "", "")
+    assert stored["format"] == 1 < FORMAT
+    assert_has(json.loads(path.read_text()), stored | {"format": FORMAT})
+
+
+@pytest.mark.slow
+def test_a_run_with_a_group_keeps_the_row_as_its_unit(copy_private, call_json, capsys):
+    unit = copy_private("private_group")["stored"]["status"]["privacy"]["unit"]
+    # The second start finds only checkpoints that are newer than the release.
+    for steps in (8, 12):
+        assert (
+            run_guarded(diamondc, [*COMMAND, "--out=run", f"--set=train.steps={steps}"])
+            == 0
+        )
+        assert "began with the row as its unit" in capsys.readouterr().err
+        [status] = call_json("status", "run", "--format=json")
+        assert (status["step"], status["privacy"]["unit"]) == (steps, unit)
+        for old in Path("run/checkpoints").glob("step-*4"):
+            shutil.rmtree(old)
+    Path("policy.diamond").write_text(
+        "policy { epsilon = 9; delta = 1e-4; group = patient }"
+    )
+    assert run_guarded(diamondc, [*COMMAND, "--out=run"]) == 2
+    assert "requires each `patient`" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -18,10 +18,11 @@ from diamond.runtime.federation.network.invitation import (
     read_invitation,
 )
 from diamond.runtime.privacy.ledger import read_ledger
+from diamond.runtime.privacy.promise import read_promise
 from tests.helpers.studies import Consortium
 from tests.releases.expected import assert_has, assert_weights, drop_wording
 
-FEATURES = ["masked", "private_served"]
+FEATURES = ["masked", "private_served", "private_served_group"]
 CENTURY_SECONDS = 100 * 365 * 24 * 3600
 
 
@@ -91,8 +92,9 @@ def test_a_masked_run_goes_on(reopen, call_json):
 
 
 @pytest.mark.slow
-def test_a_private_served_run_goes_on(reopen, call_json):
-    expected, study = reopen("private_served")
+@pytest.mark.parametrize("feature", FEATURES[1:])
+def test_a_private_served_run_goes_on(feature, reopen, call_json):
+    expected, study = reopen(feature)
     budget = study.site_dir(0).with_name("policy.budget")
     [name] = read_ledger(budget).runs
     study.train(load_text(Path("policy0.diamond").read_text())[0].policy)
@@ -102,5 +104,7 @@ def test_a_private_served_run_goes_on(reopen, call_json):
     assert_status(study.run_dir, resumed["status"], call_json)
     # The metrics depend on the new noise.
     assert_status(study.site_dir(0), resumed["site status"], call_json, ["evaluation"])
+    for run in (study.run_dir, study.site_dir(0)):
+        assert read_promise(run)["unit"] == resumed["status"]["privacy"]["unit"]
     drawn = {key: x.num_drawn for key, x in read_ledger(budget).runs.items()}
     assert drawn == {name: resumed["site status"]["privacy"]["used"]}

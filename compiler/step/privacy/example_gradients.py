@@ -181,7 +181,8 @@ def sum_clipped_gradients(
 
     Args:
         gradient: Maps a batch of one example to its gradient.
-        batch: The examples.
+        batch: The examples. If it has more rows than there are `weights`, each example
+            is an equal number of consecutive rows.
         weights: A factor for each example's clipped gradient.
         max_norm: The bound on each example's norm, over all leaves.
         min_chunks: Into how many parts to cut the examples at least, to save memory.
@@ -191,7 +192,11 @@ def sum_clipped_gradients(
         >>> sum_clipped_gradients(lambda b: [b["x"][0]], batch, jnp.ones(3), 5.0)
         [Array([3., 5.], dtype=float32)]
     """
-    example = {name: x[:1] for name, x in batch.items()}
+    batch = {
+        name: x.reshape(len(weights), len(x) // len(weights), *x.shape[1:])
+        for name, x in batch.items()
+    }
+    example = {name: x[0] for name, x in batch.items()}
     factor, products = _factor_gradient(gradient, example)
     shapes = jax.eval_shape(factor, example)
     totals = [
@@ -217,7 +222,7 @@ def sum_clipped_gradients(
 
     def add_chunk(totals: Leaves, chunk: tuple[Batch, jax.Array]) -> Any:
         examples, weights = chunk
-        leaves = jax.vmap(factor)({name: x[:, None] for name, x in examples.items()})
+        leaves = jax.vmap(factor)(examples)
         norms = jnp.sqrt(sum(jax.vmap(_square_norm)(leaf) for leaf in leaves))
         scales = weights * max_norm / jnp.maximum(norms, max_norm)
         scales = jnp.where(jnp.isfinite(norms), scales, 0)

@@ -6,7 +6,8 @@ Here g_i is the gradient of example i, and C the bound on its norm. A device com
 before it communicates anything. Beside the examples, its batch brings the weights w_i,
 which are 0 for padding, the noise scale s, and the secret key of z. `runtime/privacy/`
 chooses all three, so the step knows nothing of the privacy budget or of how examples
-are sampled.
+are sampled. If the run protects persons, an example is a fixed number of consecutive
+rows, which all belong to one person, and g_i is the mean of their gradients.
 
 Nothing else that depends on the examples leaves the step, so the loss that it reports
 is always 0.
@@ -82,9 +83,11 @@ def _make_example_loss(task: Task) -> Callable[[Params, Variables, Batch], Any]:
             value, variables = task.variables.loss(())(params, variables, batch)
         # A loss may return a `Mean`, which is a sum and its divisor, such as a count of
         # tokens. Only the sum is used, since the divisor would be a statistic of the
-        # examples that no noise covers.
+        # examples that no noise covers. The number of an example's rows is fixed, so it
+        # may divide the sum.
         value, _ = split_aux(value)
-        return value.sum if isinstance(value, Mean) else value, variables
+        num_rows = len(batch[EXAMPLE_INDICES])
+        return value.sum / num_rows if isinstance(value, Mean) else value, variables
 
     return loss
 
@@ -116,9 +119,13 @@ def check_private_task(task: Task, shapes: BatchShapes) -> None:
 
 @dataclass
 class PrivateModel(ShardedModel):
-    """A replica whose devices clip each example's gradient to `max_norm`."""
+    """A replica whose devices clip each example's gradient to `max_norm`.
+
+    An example consists of `unit_rows` consecutive rows of the batch.
+    """
 
     max_norm: float = 1.0
+    unit_rows: int = 1
     __hash__ = ShardedModel.__hash__
 
     def _value_and_grad(
@@ -144,7 +151,7 @@ class PrivateModel(ShardedModel):
         totals = sum_clipped_gradients(
             lambda example: jax.grad(loss, has_aux=True)(values, example)[0],
             examples,
-            weights,
+            weights[:: self.unit_rows],
             self.max_norm,
             self.num_microbatches,
         )

@@ -200,6 +200,19 @@ def list_shared_columns(table: Table) -> dict[str, str]:
     return {role: name for role, name in columns.items() if name is not None}
 
 
+def find_person_column(scheme: Scheme) -> str | None:
+    """Returns the column that names the persons whom `privacy` protects, if it does."""
+    table, privacy = scheme.data, scheme.train.privacy
+    has_persons = privacy is not None and privacy.unit != "row"
+    return table.group if has_persons and isinstance(table, Table) else None
+
+
+def count_unit_rows(scheme: Scheme) -> int:
+    """Returns how many rows of a private batch make up one gradient to clip."""
+    privacy = scheme.train.privacy
+    return privacy.rows if privacy and find_person_column(scheme) else 1
+
+
 def unset_may_differ(data: object) -> object:
     """Returns a data term without the setting that has no effect on its examples."""
     return replace(data, may_differ=()) if isinstance(data, Table) else data

@@ -29,6 +29,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.partition import (
     ByColumn,
     Dirichlet,
@@ -41,6 +42,7 @@ from diamond.dsl.vocabulary.registry import check_implementations, term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.corpus.dataset import TextDataset
 from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.persons import PersonDataset
 from diamond.runtime.data.python.user_datasets import UserDataset
 from diamond.runtime.data.sampling import Integers, draw_bits, make_permutation
 from diamond.runtime.data.sites.dataset import SiteDataset, count_examples, read_classes
@@ -110,6 +112,8 @@ def partition_dataset(
                         f"`{rule.name}` must be an array of the data, with one of "
                         f"{num_sites} numbers for each example: it has {len(names):,}"
                     )
+            if isinstance(data, PersonDataset):
+                _check_one_site(data, site_of_row, rule.name)
             group_of_row, candidates = site_of_row, [np.eye(num_sites)]
         case Labels() | Dirichlet() if class_of_row is not None:
             group_of_row = class_of_row
@@ -138,7 +142,14 @@ def partition_dataset(
             + (", or a larger `alpha`" if isinstance(rule, Dirichlet) else "")
         )
 
-    held_out_rows = _assign_rows(data.held_out_rows, group_of_row, fractions)
+    rows = data.held_out_rows
+    if isinstance(data, PersonDataset):
+        # A held-out person is dealt as a whole, like one who is trained on.
+        owners = data.owners[rows]
+        dealt = _assign_rows(np.unique(owners), group_of_row, fractions)
+        held_out_rows = [rows[np.isin(owners, persons)] for persons in dealt]
+    else:
+        held_out_rows = _assign_rows(rows, group_of_row, fractions)
     datasets = [
         replace(
             data, train_rows=train, held_out_rows=held_out, batch_size=site_batch_size
@@ -149,6 +160,16 @@ def partition_dataset(
     return SiteDataset(
         dict(enumerate(datasets)), counts, data.num_classes, data.fingerprint
     )
+
+
+def _check_one_site(data: PersonDataset, site_of_row: Integers, column: str) -> None:
+    """Raises `DataError` if a column puts the rows of one person at several sites."""
+    if count := len(np.unique(data.owners[site_of_row != site_of_row[data.owners]])):
+        raise DataError(
+            f"`{column}` puts the rows of {format_count(count, 'person')} at several "
+            "sites, each of which would spend the whole `epsilon` on them: keep each "
+            "person at one site, or use `partition = even`"
+        )
 
 
 def split_batch(batch_size: int, num_sites: int) -> int:

@@ -227,6 +227,7 @@ class _Site:
         """Agrees on the study, and compiles the site's part in it."""
         state, site = self._state, self._state.identity.site
         scheme = state.options.load(state.dialog.text)
+        scheme = rules.keep_unit(scheme, state.progress.note)
         num_hosts = state.dialog.hosts
         check_site_scheme(scheme, num_hosts, has_policy=bool(state.options.policies))
         hosted = find_served_pipeline(scheme, num_hosts)

@@ -124,7 +124,8 @@ def choose_rows(
     ranges = decide_ranges(blocks, config)
     names = list(ranges)
     if config.missing == "drop":
-        optional = ("text",) if has_clusters(model) else ("text", "group")
+        needs_group = has_clusters(model) or options.has_persons
+        optional = ("text",) if needs_group else ("text", "group")
         roles = list_roles(config).items()
         names += [*layout.names, *(x for role, x in roles if role not in optional)]
     elif is_current and drops_categories(config, model):
