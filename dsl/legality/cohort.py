@@ -16,9 +16,15 @@ from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_model_entry
-from diamond.dsl.vocabulary.queries.roles import has_private_files, list_cohort_settings
+from diamond.dsl.vocabulary.queries.roles import (
+    find_follow_up,
+    has_private_files,
+    list_cohort_settings,
+    list_event_values,
+)
 from diamond.dsl.vocabulary.registry import MODELS
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import has_classes
 
 
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:
@@ -37,6 +43,7 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
     if not all(isinstance(term, Among) for term in table.fold):
         advice = "list the values with `among`"
         yield Finding("D058", "`fold` takes no range", ("data", "fold"), help=advice)
+    yield from _check_registry_settings(scheme, table)
     if table.may_differ and not has_private_files(scheme):
         message = "`may_differ` has no meaning unless sites have files of their own"
         advice = "remove it, or set `partition = files`"
@@ -79,6 +86,28 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
         message = f"`inputs = []` leaves `{entry.name}` no column"
         advice = "name some, or remove `inputs` to take all"
         yield Finding("D179", message, ("data", "inputs"), help=advice)
+
+
+def _check_registry_settings(scheme: Scheme, table: Table) -> Iterator[Finding]:
+    """Checks an event of several values, and a follow-up from two dates."""
+    path = "data", "event_class"
+    if table.event_class == ():
+        yield Finding("D058", "`event_class` is empty", path, help="list one or more")
+    if len(list_event_values(table)) > 1 and not table.event:
+        message = "an `event_class` of several values needs an `event`"
+        advice = "merge a target's values with `codes` in a `--site-data` file"
+        yield Finding("D179", message, path, help=advice, is_unbuilt=True)
+    if not table.follow_up:
+        return
+    name, path = find_follow_up(table), ("data", "follow_up")
+    if not name or (name == table.target and has_classes(scheme.model, table)):
+        message = "`follow_up` needs a numeric `target`, or an `exposure`"
+        yield Finding("D179", message, path, help="name the days, as `target = days`")
+    elif len({each.casefold() for each in (name, *table.follow_up)}) < 3:
+        message = (
+            "`follow_up` and the days between its dates need three different names"
+        )
+        yield Finding("D179", message, path, help="write `target = days`, for example")
 
 
 def _find_problems(

@@ -49,7 +49,9 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
             yield warn_no_effect(
                 f"`{argument}` has no effect: {subject} held out",
                 ("data", argument),
-                "a fraction for `held_out`, such as 10 %",
+                "a fraction for `held_out`, such as 10 %"
+                + ", or `errors = clustered` in the model"
+                * (argument == "group" and hasattr(scheme.model, "errors")),
                 ((("data", "held_out"), "`held_out` here"),),
             )
     if splits_rows and table.group and table.time:

@@ -346,6 +346,12 @@ class Table(Term):
     `missing_values` can list it. Stata's `float` has about 7 digits, so its 0.1 differs
     slightly from that of a CSV file, but counts as 0.1 in `where` and in `bands`.
 
+    With `follow_up = [diagnosed, last_seen]`, the files need no column for the `target`
+    or `exposure`, and one of that name is ignored. Times of day give fractions of a
+    day, and a number such as 20240331 counts as a date. If either date is missing, so
+    is the follow-up. A policy's `columns` must list the two dates. A site's description
+    can set `follow_up` for that site alone, and convert the days with a `divisor`.
+
     A table with more than 128 MiB of values is streamed in blocks. CSV and other text
     formats are converted once, but Parquet streams faster. The evaluation of a streamed
     table uses at most 100,000 held-out rows. The evaluation of any table uses only as
@@ -436,8 +442,8 @@ class Table(Term):
     )
     text: str | None = _column_arg("texts, the only input of an imported text model")
     event: str | None = _column_arg("whether the time in `target` ended in the event")
-    event_class: str | float | bool | None = arg(
-        "the value of `event`, or else of `target`, that is the event",
+    event_class: str | float | bool | tuple[str | float | bool, ...] | None = arg(
+        "the values of `event`, or else the value of `target`, that are the event",
         default=None,
         allows_bare_name=True,
     )
@@ -457,6 +463,13 @@ class Table(Term):
     )
     fold: tuple[Within | Among, ...] = arg(
         "values of categories that all count as `other`", default=(), family="condition"
+    )
+    follow_up: tuple[str, ...] | None = arg(
+        "two columns of dates; the days between them are the `exposure`, or else the "
+        "`target`",
+        default=None,
+        allows_bare_name=True,
+        length=2,
     )
 
 

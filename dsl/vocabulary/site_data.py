@@ -101,6 +101,7 @@ class SiteData(Term):
     decimal: str | None = _table_arg("decimal")
     dates: str | None = _table_arg("dates")
     sheet: str | None = _table_arg("sheet")
+    follow_up: tuple[str, ...] | None = _table_arg("follow_up")
 
 
 # Such a function takes a site's index, and returns that site's description of its own

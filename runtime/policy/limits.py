@@ -162,21 +162,28 @@ class DataLimits:
             self._trained_on[key] = path
 
     def check_columns(
-        self, path: Path, used: Iterable[str], names: list[str], own: Mapping[str, str]
+        self,
+        path: Path,
+        used: Iterable[str],
+        names: list[str],
+        own: Mapping[str, str],
+        local: Sequence[str] = (),
     ) -> None:
         """Raises `DataError` if a column that is `used` is not among a policy's.
 
         `names` are all columns of the file at `path`. A site may have renamed its
         columns for the scheme, and `own` maps those names back to the file's. The
         site's policy is compared with the file's names, so that renaming cannot make a
-        column allowed.
+        column allowed. The columns in `local` are unknown to the scheme, so only the
+        site's own policies must list them.
         """
         for policy in self.policies:
             if policy.columns is None:
                 continue
             spell = ({} if policy is self.scheme.policy else own).get
             allowed = select_columns(policy.columns, [spell(x, x) for x in names])
-            wanted = dict.fromkeys(spell(name, name) for name in used)
+            exempt = local if policy is self.scheme.policy else ()
+            wanted = dict.fromkeys(spell(x, x) for x in used if x not in exempt)
             if refused := [name for name in wanted if name not in allowed]:
                 raise DataError(
                     f"{path}: the scheme uses {join_words(refused, 'and')}, but the "

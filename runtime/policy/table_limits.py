@@ -18,6 +18,7 @@ import pyarrow as pa
 from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn
+from diamond.dsl.vocabulary.queries.roles import find_follow_up, list_event_values
 from diamond.runtime.data.dataset import format_value
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.row_tally import RowTally
@@ -55,12 +56,19 @@ def scan_within_limits(
     tested = [condition.column for condition in config.where]
     own = {name: x.own_name for name, x in table.blocks[0].file.described.items()}
     roles = list_roles(config).values()
-    limits.check_columns(path, [*used, *tested, *roles], names, own)
+    # A follow-up is allowed if its two dates are, whatever the scheme calls it. If only
+    # the site's description names those dates, the scheme's policy cannot list them.
+    wanted = [x for x in (*used, *tested, *roles) if x != find_follow_up(config)]
+    is_own = config.follow_up != getattr(limits.scheme.data, "follow_up", None)
+    limits.check_columns(path, wanted, names, own, (config.follow_up or ()) * is_own)
     if all(policy.columns is None for policy in limits.policies):
         _check_header(table, used)
     if limits.min_rows > 1 or limits.min_train_rows:
         _check_rows(table, limits)
-    if limits.min_rows > 1 and (config.where or config.missing == "mean"):
+    has_choices = (
+        config.where or config.missing == "mean" or list_event_values(config)[1:]
+    )
+    if limits.min_rows > 1 and has_choices:
         _check_conditions(table, limits)
     if limits.min_rows > 1 and table.cohort.is_weighted and table.stats.counts:
         _check_weighted_means(table, limits)
@@ -217,6 +225,12 @@ def _iter_differences(
         if name in table.cohort.required:
             lacks = mark_gaps(block.read_column(name)) & (num_failures == 0)
             yield f"the model leaves out the rows without `{name}`, which are", lacks
+    event, values = table.config.event, list_event_values(table.config)
+    # One value more or less in `event_class` changes the sums as it does in `among`.
+    for value in values if len(values) > 1 else ():
+        has_value = mark_values(block, str(event), [value]) & ~has_gap
+        subject = f"the value `{format_value(value)}` of `event_class` occurs in"
+        yield subject, has_value & (num_failures == 0)
     if not is_private:
         yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
     for index, condition in enumerate(table.config.where):

@@ -136,6 +136,8 @@ def _describe_list(field: Field, item_field: Field) -> str:
             return terms
         scalars = functools.reduce(operator.or_, field.scalar_types)
         return f"{describe_expected(replace(field, hint=scalars))}, or {terms}"
+    if field.scalar_types and not spec.choices:
+        return f"{describe_expected(item_field)}, or a list of these"
     if field.scalar_types:
         return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
     if spec.unit == "steps":

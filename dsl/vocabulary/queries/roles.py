@@ -220,9 +220,26 @@ def unset_may_differ(data: object) -> object:
 
 def list_cohort_settings(table: Table) -> list[str]:
     """Returns the settings in use that choose rows, order levels or give events."""
-    names = "where", "levels", "event", "event_class", "offset", "exposure", "fold"
+    names = ["where", "levels", "event", "event_class", "offset", "exposure", "fold"]
+    names.append("follow_up")
     used = [name for name in names if getattr(table, name) != getattr(Table, name)]
     return used + ["missing"] * (table.missing == "drop")
+
+
+def list_event_values(table: Table) -> tuple[str | float | bool, ...]:
+    """Returns the values that `event_class` names, whether it is a list or not."""
+    value = table.event_class
+    return value if isinstance(value, tuple) else () if value is None else (value,)
+
+
+def has_event_words(table: Table) -> bool:
+    """Returns whether `event_class` has a text, so that its column is read as text."""
+    return any(isinstance(value, str) for value in list_event_values(table))
+
+
+def find_follow_up(table: Table) -> str | None:
+    """Returns the column that `follow_up` computes, or None without that setting."""
+    return (table.exposure or table.target) if table.follow_up else None
 
 
 def is_built_in(data: object) -> bool:

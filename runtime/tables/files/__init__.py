@@ -10,7 +10,8 @@ Start with `open_table` in `reading.py`, which goes through these stages:
 3. `names.py` gives the columns the names that the scheme uses.
 4. `forms.py` chooses how numbers and dates are written in each column.
 5. Whenever a block is read, `translation.py` converts a site's own codes and units, and
-   `cells.py` converts text to numbers, times or names.
+   `cells.py` converts text to numbers, times or names. `follow_up.py` computes the days
+   between two dates.
 
 Later stages get NumPy arrays through `columns.py`, and smaller blocks through
 `pieces.py`. `digests.py` recognizes files that were read before. `format_1.py` has the

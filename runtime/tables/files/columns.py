@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.roles import has_event_words, list_event_values
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.cells import is_text
@@ -43,6 +44,10 @@ MAX_LISTED_COLUMNS = 12
 UNNAMED = re.compile(r"|Unnamed: \d+(\.\d+)?|\.\.\.\d+")
 LENGTH_MISMATCH = "has vectors of varying length, expected {}"
 TEXT_ADVICE = "; for free text, use `text = COLUMN` with `model imported`"
+DATE_ADVICE = (
+    "for the days between two dates, write `target = days` and "
+    "`follow_up = [START, END]`"
+)
 NANOSECONDS = {"s": 1e9, "ms": 1e6, "us": 1e3, "ns": 1.0}
 
 
@@ -140,7 +145,7 @@ def choose_labels(
     give the numbers.
     """
     naming = {"name", "text"}
-    has_event_code = isinstance(config.event_class, int | float)
+    has_event_code = list_event_values(config) and not has_event_words(config)
     if has_classes and config.target_type != "numbers" and not has_event_code:
         naming.add("target")
     numbers = [name for name, use in uses.items() if use not in naming]

@@ -19,7 +19,7 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.cells import FORMS, ColumnType, is_text, may_contain
-from diamond.runtime.tables.files.columns import TEXT_ADVICE
+from diamond.runtime.tables.files.columns import DATE_ADVICE, TEXT_ADVICE
 from diamond.runtime.tables.files.source import RowBlock, map_in_threads
 
 SETTINGS = {"numbers": "decimal", "times": "dates"}
@@ -30,6 +30,7 @@ ADVICE = {
     "target": "use `cross_entropy` for classes (by sums, `logistic`; for `describe`, "
     "`target_type = names`)",
     "time": "write times as in `2024-03-31 14:30`",
+    "date": "write dates as in `2024-03-31`",
     **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
     "event": "set `event_class` to the word that marks the event in this file",
     "range": 'use `among` for names, and bounds such as "2024-03-31" for dates',
@@ -129,6 +130,12 @@ def choose_form(
             raise DataError(
                 f"{block.locate(row)}: {subject} has `{shorten(text)}`, which is "
                 f"written otherwise than {source}: write all {kind} in one way"
+            )
+        dates = (ColumnType("times", form).convert(cell) for form in FORMS["times"])
+        if use == "target" and any(not each.null_count for each in dates):
+            raise DataError(
+                f"{block.locate(row)}: {subject} contains text, `{shorten(text)}`, "
+                f"expected {kind}: correct it, or {DATE_ADVICE}"
             )
         raise DataError(
             f"{block.locate(row)}: {subject} contains text, `{shorten(text)}`, "

@@ -33,7 +33,7 @@ def iter_pieces(
             `PIECE_VALUES` numbers, and at least one.
     """
     file, size = block.file, max(PIECE_VALUES // max(width, 1), 1)
-    stored = list(file.find_stored(columns).values())
+    stored = list(file.find_stored([*columns, *file.follow_up.dates]).values())
     if not file.is_exact or not stored or block.num_rows <= size:
         yield block, slice(0, block.num_rows)
         return

@@ -20,6 +20,7 @@ from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.roles import find_follow_up, has_event_words
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.options import ReadOptions
@@ -37,6 +38,7 @@ from diamond.runtime.tables.files.columns import (
 )
 from diamond.runtime.tables.files.dialect import Hints
 from diamond.runtime.tables.files.digests import load_or_compute
+from diamond.runtime.tables.files.follow_up import FollowUp
 from diamond.runtime.tables.files.forms import (
     ADVICE,
     SETTINGS,
@@ -107,6 +109,10 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
             raise DataError("this run is too old for --site-data: start another")
         require_columns(blocks, select_columns(named, list_columns(blocks)))
         return blocks, Reading()
+    # The follow-up counts as a column from here on, so that a description can give it a
+    # unit. How its dates are written is decided only at the end.
+    follow_up = FollowUp(find_follow_up(config))
+    blocks = replace_files(blocks, lambda file: file._replace(follow_up=follow_up))
     blocks = unify_names(blocks, spelled, get_columns(config))
     columns = list_columns(blocks)
     # The columns that the row filter `where` tests, and those with a role such as the
@@ -130,10 +136,11 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
     uses = dict.fromkeys(tested, "name") | _list_ranges(config)
     uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
-    coded = () if isinstance(config.event_class, str) else ("event",)
+    coded = () if has_event_words(config) else ("event",)
     for role in ("text", *coded, "offset", "exposure", "weight", "time", "target"):
         if role in roles:
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
+    uses |= dict.fromkeys(config.follow_up or (), "date")
     require_columns(blocks, uses)
     for name in sorted(blocks[0].file.described.keys() - uses):
         message = f"the description has `{name}`, which the scheme does not use"
@@ -148,7 +155,10 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         reading = Reading(*load_or_compute(root, blocks, settings, decide))
     else:
         reading = decide()
-    return _apply(blocks, reading, config), reading
+    blocks = _apply(blocks, reading, config)
+    dates = {name: blocks[0].file.types[name] for name in config.follow_up or ()}
+    dated = follow_up._replace(dates=dates)
+    return replace_files(blocks, lambda file: file._replace(follow_up=dated)), reading
 
 
 def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType]:
@@ -299,6 +309,10 @@ def _decide(
             types = (file.find_type(name, in_file=True) for file in files)
             is_typed = any(not (is_text(each) or each == pa.null()) for each in types)
             kinds[name] = use if use == "text" else "values" if is_typed else "names"
+            continue
+        if use == "date":
+            kinds[name] = "times"
+            evidence[name] = examine_column(blocks, name, "times", config)
             continue
         may_name = use == "target" and has_classes and config.target_type != "numbers"
         if may_name and (

@@ -32,6 +32,7 @@ from diamond.runtime.tables.files import foreign, translation
 from diamond.runtime.tables.files.cells import ColumnType, is_text, widen_as_written
 from diamond.runtime.tables.files.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.tables.files.dialect import COMPRESSIONS, Dialect, Hints, find_line
+from diamond.runtime.tables.files.follow_up import FollowUp
 from diamond.runtime.tables.files.formats import BlockReader, ParquetReader, open_arrow
 from diamond.runtime.tables.files.text import (
     Parser,
@@ -88,6 +89,7 @@ class TableFile(NamedTuple):
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
         described: The columns that a site renames, recodes or converts to another unit,
             as its `--site-data` file says.
+        follow_up: The column that is computed from two dates, if there is one.
     """
 
     path: Path
@@ -103,6 +105,7 @@ class TableFile(NamedTuple):
     is_exact: bool = False
     sheet_rows: Sequence[int] = ()
     described: Mapping[str, SiteColumn] = {}
+    follow_up: FollowUp = FollowUp()
 
     @property
     def dtype(self) -> type[np.floating[Any]]:
@@ -127,8 +130,9 @@ class TableFile(NamedTuple):
 
     @property
     def names(self) -> list[str]:
-        """The names of the columns, with those of partition directories."""
-        return [*(self.aliases or self.reader.schema.names), *self.constants]
+        """The names of the columns, also of partition directories and a follow-up."""
+        computed = filter(None, [self.follow_up.name])
+        return [*(self.aliases or self.reader.schema.names), *self.constants, *computed]
 
     def list_missing(self, name: str, default: tuple[str, ...]) -> tuple[str, ...]:
         """Returns the texts that mean a missing value in a column.
@@ -136,7 +140,10 @@ class TableFile(NamedTuple):
         They are `default`, unless the site's `--site-data` file has an entry for the
         column, whose own list then applies. If that entry also translates codes, the
         result is empty, since the translation has already made the missing values null.
+        A follow-up has none either, since 999 days between two dates are no such code.
         """
+        if name == self.follow_up.name:
+            return ()
         if (term := self.described.get(name)) is None:
             return default
         return () if term.codes else translation.list_missing(term)
@@ -153,6 +160,8 @@ class TableFile(NamedTuple):
         A column that the file lacks has the null type. With `in_file`, a column that
         comes only from the name of a partition directory counts as lacking too.
         """
+        if name == self.follow_up.name:
+            return pa.float64()
         if (term := self.described.get(name)) and term.codes:
             return translation.find_coded_type(term)
         if name in self.constants and not in_file:
@@ -230,6 +239,9 @@ class RowBlock(NamedTuple):
                 column = column.cast(pa.string())
             if self.kept is not None:
                 column = column.filter(self.kept)
+            if name == (follow_up := self.file.follow_up).name:
+                dates = self.retype(follow_up.dates).read(list(follow_up.dates))
+                column = follow_up.count_days(dates, self.locate)
             if term := self.file.described.get(name):
                 column = translation.replace_codes(column, term, self.locate)
             column_type = self.file.types.get(name)

@@ -18,6 +18,7 @@ from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
+from diamond.dsl.vocabulary.queries.roles import list_event_values
 from diamond.runtime.data.dataset import LogFn, fold_name, format_value
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError
@@ -179,7 +180,7 @@ def find_unmatched(
     """Returns an error message for each value that the scheme names and no row has.
 
     The scheme names values in `among` conditions, which list what a column may contain,
-    and in `event_class`, the value that marks an event in survival data. The errors are
+    and in `event_class`, the values that mark an event in survival data. The errors are
     not raised here, because another site may have the value. Each message is stored
     under the position of its value among all that the scheme names. These positions are
     the same at all sites, so the sites can find out whether all of them lack a value.
@@ -190,8 +191,8 @@ def find_unmatched(
             errors += _seek_values(
                 cohort.blocks, "among", each.column, each.values, log
             )
-    if kept and config.event and (value := config.event_class) is not None:
-        errors += _seek_values(kept, "event_class", config.event, [value], log)
+    if kept and config.event and (values := list_event_values(config)):
+        errors += _seek_values(kept, "event_class", config.event, values, log)
     return {index: error for index, error in enumerate(errors) if error}
 
 

@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.columns import (
+    DATE_ADVICE,
     TEXT_ADVICE,
     UNNAMED,
     ColumnKind,
@@ -75,6 +76,7 @@ def list_roles(config: Table) -> dict[str, str]:
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
     roles |= {"text": config.text, "event": config.event}
     roles |= {"offset": config.offset, "exposure": config.exposure}
+    roles |= {f"follow_up[{i}]": name for i, name in enumerate(config.follow_up or ())}
     if isinstance(config.partition, ByColumn):
         roles["partition"] = config.partition.name
     return {role: name for role, name in roles.items() if name is not None}
@@ -118,7 +120,10 @@ def choose_columns(
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
     if not target_kinds.issubset(allowed_kinds):
         contents = " and ".join(sorted(target_kinds))
-        raise DataError(f"the target `{target}` contains {contents}, expected numbers")
+        raise DataError(
+            f"the target `{target}` contains {contents}, expected numbers"
+            + f": {DATE_ADVICE}" * ("times" in target_kinds)
+        )
     if isinstance(loss, PluginLoss) and target_kinds == {"numbers"}:
         # A loss that the user wrote does not declare whether it classifies. It is taken
         # to do so if all targets could be class indices.

@@ -16,6 +16,7 @@ from typing import Any
 import pyarrow as pa
 
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.roles import list_event_values
 from diamond.runtime.data.dataset import fold_name, format_value
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.cells import ColumnType
@@ -98,7 +99,9 @@ def order_levels(
     if config.event_class is not None and not config.event:
         classes = levels.get(layout.target, {})
         events = (
-            select("event_class", layout.target, config.event_class) if classes else []
+            select("event_class", layout.target, list_event_values(config)[0])
+            if classes
+            else []
         )
         if not 0 < len(classes) <= 2:
             raise DataError(

@@ -20,8 +20,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.roles import has_event_words, list_event_values
 from diamond.dsl.vocabulary.sums import get_terms
 from diamond.dsl.vocabulary.transforms import Log
 from diamond.runtime.data.dataset import (
@@ -130,24 +131,27 @@ def read_complete(block: RowBlock, name: str) -> pa.ChunkedArray:
 
 def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
     """Returns whether each row has had the event, or raises `DataError`."""
-    name, value = config.event, config.event_class
+    name, values = config.event, list_event_values(config)
     assert name is not None
-    if not isinstance(value, str):
+    if not has_event_words(config):
         codes = _read_finite(block, name)
-        if value is None:
+        if not values:
             is_other = (codes != 0) & (codes != 1)
             advice = "say which value is the event, with `event_class`"
             _refuse_rows(block, name, is_other, "expected 0 or 1", advice)
-        return np.asarray(codes == (1 if value is None else value))
+        return np.isin(codes, values or 1)
     column = read_strings(read_complete(block, name))
     names = column.unique().to_pylist()
-    events = select_names([value], names)
+    events = select_names(values, names)
     # A value is refused if it differs from the event's only in case, or looks like a
     # missing value, as it would silently count as censored. The text `None` is allowed,
     # since it is a likely way to say that there was no event.
-    doubtful = {*map(fold_name, (*MISSING_WORDS, "?", value))} - {"none"}
+    words = [value for value in values if isinstance(value, str)]
+    doubtful = {*map(fold_name, (*MISSING_WORDS, "?", *words))} - {"none"}
     if unclear := [x for x in names if x not in events and fold_name(x) in doubtful]:
-        advice = f"write it as `{value}`, or list it in `missing_values`"
+        advice = (
+            f"write it as {join_words(words, 'or')}, or list it in `missing_values`"
+        )
         problem = "which would count as no event"
         _refuse_rows(block, name, mark_names(column, unclear), problem, advice)
     return mark_names(column, events)
