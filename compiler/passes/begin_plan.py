@@ -11,7 +11,8 @@ from itertools import chain
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_segments, sort_replicas
-from diamond.dsl.vocabulary import Coded, Ensemble, Population, Quorum, Scheme
+from diamond.dsl.vocabulary import Coded, Ensemble, Expert, Population, Quorum, Scheme
+from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.roles import (
     count_unit_rows,
     find_person_column,
@@ -92,6 +93,9 @@ def make_mesh_axes(
     quorum_axes = {
         block.axis for block in scheme.replicas if isinstance(block.redundancy, Quorum)
     }
+    # `expert` may only place the experts, whose number and routing are the model's.
+    for axis, _ in iter_strategies(scheme, Expert):
+        strategies[axis.name] = find_experts(scheme)
     return tuple(
         MeshAxis(
             name=axis.name,

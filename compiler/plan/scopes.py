@@ -2,7 +2,7 @@
 
 Collectives are traced under `jax.named_scope`, and the scope survives in jaxpr and HLO
 metadata. This lets the compiler attribute each collective to a node of the plan (its
-intermediate representation) and verify the predicted traffic. There are four forms:
+intermediate representation) and verify the predicted traffic. There are six forms:
 
     diamond:NAME    The collective belongs to the exchange between replicas
                     or parallelism strategy called NAME.
@@ -12,6 +12,9 @@ intermediate representation) and verify the predicted traffic. There are four fo
                     since it belongs to a block that the others lack.
     part:NAME       The branch computes the part of the model called NAME, such as the
                     head. This form serves to count work, not traffic.
+    rows:AofB       Only A of the B rows that these products take are the model's, and
+                    the others are padding. This form also serves to count work.
+    repeats:AofB    A loop whose length depends on the data takes about A/B turns.
 """
 
 import hashlib
@@ -70,6 +73,38 @@ def name_branch_scope(counts: Sequence[int], num_ticks: int) -> str:
         (Fraction(1, 2), Fraction(1, 4))
     """
     return f"{_BRANCH_PREFIX}{','.join(map(str, counts))}of{num_ticks}"
+
+
+def name_rows_scope(num_used: int, num_rows: int) -> str:
+    """Returns a scope for products of `num_rows` rows, of which some are padding."""
+    return f"rows:{num_used}of{num_rows}"
+
+
+def parse_used_share(name_stack: str) -> Fraction:
+    """Returns the share of an operation's rows that are no padding.
+
+    Example:
+        >>> parse_used_share(f"jit(body)/{name_rows_scope(4, 5)}"), parse_used_share("")
+        (Fraction(4, 5), Fraction(1, 1))
+    """
+    return _parse_fraction("rows", name_stack)
+
+
+def name_repeats_scope(turns: Fraction) -> str:
+    """Returns a scope for `while` loops that each take about this many turns."""
+    return f"repeats:{turns.numerator}of{turns.denominator}"
+
+
+def count_turns(equation: Any) -> Fraction:
+    """Returns the expected turns of a `while` loop, or 1 if no scope gives them."""
+    if equation.primitive.name != "while":
+        return Fraction(1)
+    return _parse_fraction("repeats", str(equation.source_info.name_stack))
+
+
+def _parse_fraction(form: str, name_stack: str) -> Fraction:
+    found = re.search(rf"{form}:([0-9]+)of([0-9]+)", name_stack)
+    return Fraction(int(found[1]), int(found[2])) if found else Fraction(1)
 
 
 def name_stages_scope(takes_part: Sequence[bool]) -> str:

@@ -24,6 +24,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.legality import Finding, iter_findings
 from diamond.dsl.legality.finding import SchemePath
+from diamond.dsl.legality.parallelism.expert import check_one_declaration
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.base.constraints import to_identifier
 from diamond.dsl.vocabulary.data import Images
@@ -105,7 +106,9 @@ def check_file(
         paths = [block.path for block in file.blocks if block.span.contains(span.start)]
         ctx.invalid_paths.update(paths or [()])
     if scheme is not None and not is_stored:
-        findings = (f for f in iter_findings(scheme) if _should_report(f, file, ctx))
+        # Only the file tells a default that was written from one that was left out.
+        found = (*iter_findings(scheme), *check_one_declaration(scheme, ctx.spans))
+        findings = (f for f in found if _should_report(f, file, ctx))
         diagnostics += [locate_finding(finding, ctx.spans) for finding in findings]
     diagnostics = _sort_unique(diagnostics)
     # Limit the size of the report. Errors take priority over warnings.

@@ -68,7 +68,10 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         settings = read_settings(directory)
         if is_set:
             settings = shorten_context(settings, model.context)
+        if ("model", "balance") in ctx.spans:  # It is no part of the architecture.
+            settings.pop("balance", None)
         settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
+        settings.setdefault("experts", None)
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
         message = f"cannot load `{path}` as a `transformer`: {error}"

@@ -160,6 +160,14 @@ class Transformer(Term):
     The defaults follow Llama: rotary position embeddings (RoPE), RMSNorm, SwiGLU and no
     biases.
 
+    With `experts`, each feed-forward layer is a mixture of that many layers of the size
+    that `expansion` gives, and a router sends each token to `top_k` of them. No token
+    is dropped, unless `expert` spreads the experts over several devices. The balance
+    loss is computed for each example, so it does not depend on how a batch is split.
+    A pretrained mixture has none unless its config has `output_router_logits`, and the
+    weight is then `top_k` times its `router_aux_loss_coef`. `transformers` pools that
+    loss over the layers and the batch, so its value differs slightly.
+
     Example:
         >>> llama_style = Transformer(layers=8, width=512, heads=8, kv_heads=2)
         >>> gpt2_style = Transformer(positions="learned", norm="layernorm", mlp="gelu")
@@ -222,6 +230,20 @@ class Transformer(Term):
         default=None,
         family="boundary",
     )
+    experts: int | None = arg(
+        "experts in each feed-forward layer; dense by default", default=None, minimum=2
+    )
+    top_k: int = arg("experts that each token is sent to", default=2, minimum=1)
+    top_k_norm: bool | None = arg(
+        "scale the weights of a token's experts to a sum of 1; by default, if it has "
+        "more than one",
+        default=None,
+    )
+    balance: float = arg(
+        "weight of the loss that spreads the tokens evenly over the experts",
+        default=0.01,
+        minimum=0.0,
+    )
 
 
 @record
@@ -232,10 +254,10 @@ class Lora(Term):
     layer except the output head. `B` starts at zero.
 
     A target is any linear layer, attention projection or convolution whose kernel is
-    not shared. Under `expert`, only the attention layers and the routers are adapted by
-    default. Replicas that take local steps average the two factors separately. Adapting
-    a convolution, or your own subclass of a layer, takes more memory, since the
-    gradient of its whole kernel is computed on the way.
+    not shared. Each of a transformer's `experts` gets factors of its own, but experts
+    that only `expert(...)` declares get none. Replicas that take local steps average
+    the two factors separately. Adapting a convolution, or your own subclass of a layer,
+    takes more memory, since the gradient of its whole kernel is computed on the way.
 
     The library `peft` starts `A` with random values that are 1.7 times smaller, which
     at first acts like a lower learning rate.

@@ -104,9 +104,12 @@ class Pipeline(Term):
 
 @record
 class Expert(Term):
-    """Expert parallelism: turns feed-forward layers into sharded mixtures of experts.
+    """Expert parallelism: spreads the experts of a mixture over the devices of an axis.
 
-    Each token is routed to its `top_k` experts and back with two all-to-alls.
+    Each token travels to its experts and back in two all-to-alls. These have a fixed
+    size, so an expert takes only as many tokens as `capacity` allows. If the
+    `transformer` has no `experts` of its own, `experts`, `top_k` and `balance` turn its
+    feed-forward layers into mixtures.
     """
 
     experts: int = arg("experts per layer", default=8, minimum=2)

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.data import Chats, Text, get_variables
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import LogFn
@@ -44,7 +45,6 @@ from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
-from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
@@ -175,15 +175,18 @@ def _write_model_directory(run: TrainedRun, tensors: Tensors, directory: Path) -
         files |= _add_turn_end(run, files)
         stale = export_target.find_stale_files(run, directory, files)
         write_files(directory, SINGLE_FILE, tensors, files)
-    elif isinstance(model, Transformer) and find_experts(run.scheme) is None:
+    elif isinstance(model, Transformer) and (
+        model.experts or not find_experts(run.scheme)
+    ):
         files = _collect_config_files(run)
         files |= _add_turn_end(run, files)
         stale = export_target.find_stale_files(run, directory, files)
         write_hugging_face(model, tensors, directory, files.pop(CONFIG, None), files)
     else:
         raise InvalidSchemeError(
-            "only a `transformer` without experts can be exported as a Hugging Face "
-            f"directory, or an imported model: write a {SUFFIX} file"
+            "only an imported model, or a `transformer` that declares any experts "
+            f"itself, can be exported as a Hugging Face directory: write a {SUFFIX} "
+            "file"
         )
     for path in stale:
         path.unlink(missing_ok=True)

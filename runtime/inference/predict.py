@@ -20,6 +20,7 @@ from diamond.compiler.step.lookups import find_host, make_row_finder, select_tab
 from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
+from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.site_data import SiteData
@@ -48,7 +49,6 @@ from diamond.runtime.inference.trained_run import (
     build_model,
     read_run,
 )
-from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.tasks.user_code.user_metrics import (
     FORWARD_ADVICE,
     Forward,
@@ -231,8 +231,8 @@ def _compute_outputs(
         with wrap_value_errors():
             check_output_rows(shapes, min(2, examples.num_examples))
     batches = []
-    mixture = find_experts(run.scheme)  # Each expert has room for all tokens.
-    size = max(2, BATCH_SIZE // mixture.experts) if mixture else BATCH_SIZE
+    mixture = find_experts(run.scheme)  # Each token is copied for all of its experts.
+    size = max(2, BATCH_SIZE // mixture.top_k) if mixture else BATCH_SIZE
     if isinstance(run.scheme.model, Imported):  # 1,024 photos would take gigabytes.
         size = min(getattr(run.scheme.data, "batch", size), MAX_IMPORTED_BATCH)
     for inputs in examples.iter_batches(size):

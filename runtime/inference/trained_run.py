@@ -18,6 +18,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
@@ -44,7 +45,7 @@ from diamond.runtime.storage.run_layout import (
     split_checkpoint,
 )
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.tasks.built_in import count_categories, find_experts
+from diamond.runtime.tasks.built_in import count_categories
 from diamond.runtime.tasks.user_code.user_parts import make_plugin_model
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations

@@ -33,6 +33,7 @@ from diamond.dsl.vocabulary.queries.groups import (
 )
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.dim_names import read_dim_names
+from diamond.runtime.models.expert_layers import ExpertDense
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.models.initial_noise import sample_normal_by_keys
 from diamond.runtime.models.layers import Dense
@@ -97,6 +98,8 @@ def _find_input_dims(layer: Any) -> tuple[int, int]:
     rank = layer.kernel.ndim
     if isinstance(layer, Dense):
         return 0, len(layer.in_shape)
+    if isinstance(layer, ExpertDense):
+        return 1, 2
     if isinstance(layer, nnx.LinearGeneral):
         stop = rank - len(layer.out_features)
         return stop - len(layer.in_features), stop
@@ -125,7 +128,8 @@ def _adapt_class(cls: Any) -> Any:
         plain = object.__new__(cls)
         vars(plain).update(vars(self))
         y = plain(inputs, *args, **kwargs)
-        if cls is Dense:  # It has called its adapter, before its sum over devices.
+        # A built-in layer has called its adapter, before its sum over devices.
+        if cls in (Dense, ExpertDense):
             return y
         x, a, b = (x.astype(y.dtype) for x in (inputs, *self.adapter.read_factors()))
         dims = sorted(dim % x.ndim for dim in getattr(self, "axis", [-1]))
@@ -135,7 +139,7 @@ def _adapt_class(cls: Any) -> Any:
     # NNX goes by `vars`, so it stores and splits the kernel without the update.
     kernel = property(read_kernel, lambda self, x: vars(self).update(kernel=x))
     members: dict[str, Any] = {"kernel": kernel}
-    if cls in (Dense, nnx.Linear, nnx.LinearGeneral):
+    if cls in (Dense, ExpertDense, nnx.Linear, nnx.LinearGeneral):
         members["__call__"] = call
     is_pytree = getattr(cls, "_pytree__is_pytree", True)
     return type(cls)(cls.__name__, (cls,), members, pytree=is_pytree)

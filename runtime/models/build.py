@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.models import (
     Transformer,
 )
 from diamond.dsl.vocabulary.parallelism import Expert
+from diamond.dsl.vocabulary.queries.experts import find_own_experts
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.clicks import ClicksModule
@@ -56,7 +57,7 @@ def make_module_factory(
         has_tokens: Whether an example is a token sequence with one target per token.
         axes: Device groups that shard the layers. The module holds one device's shards.
         remat: Rematerialization of transformer blocks, as in `Train.remat`.
-        experts: If set, replaces feed-forward layers with mixtures of experts.
+        experts: The routing of a mixture of experts, by default that of `config`.
         separator: If set, an end-of-document token that attention does not cross.
         adapt: If set, adds LoRA adapters.
         num_categories: For `clicks`, the hashed columns at the end of an example.
@@ -71,6 +72,7 @@ def make_module_factory(
         >>> make(nnx.Rngs(0)).head.kernel.shape
         (16, 10)
     """
+    experts = experts or find_own_experts(config)
     if isinstance(config, Transformer):
         _check_transformer(config, input_shape, has_tokens, axes)
     elif experts is not None:

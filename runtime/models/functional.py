@@ -60,7 +60,7 @@ class FunctionalModule(NamedTuple):
         num_blocks: The length of its list of modules `blocks`, or 0.
         block_use: What the step may do with them. `route_blocks` finds that out.
         shard: Builds one device's part of the model. None if only XLA can shard it.
-        has_experts: Whether it routes tokens, and adds a balance term to the loss.
+        has_experts: Whether it has experts with a capacity or with a balance loss.
         frozen: The `/`-joined paths of parameters that the model itself has frozen.
     """
 

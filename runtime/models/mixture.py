@@ -1,9 +1,10 @@
 """A transformer whose feed-forward layers are sparse mixtures of experts.
 
-It replaces the dense transformer if a mesh axis has the `expert` strategy. A router
-sends each token to its top-k experts. Every expert has a fixed number of slots, and
-choices beyond that capacity are dropped. See `compiler/parallelism/expert.py` for the
-equations, the slot assignment and the communication cost.
+It replaces the dense transformer if the model has `experts`, or if a mesh axis has the
+`expert` strategy. A router sends each token to its top-k experts. Under that strategy,
+every expert has a fixed number of slots, and choices beyond that capacity are dropped.
+See `compiler/parallelism/expert.py` for the equations, the slot assignment and the
+communication cost. Otherwise `expert_tiles.py` applies the experts to all choices.
 
 The `apply_with_*` functions let losses treat dense models and mixtures uniformly.
 """
@@ -24,13 +25,16 @@ from diamond.compiler.parallelism.expert import (
     compute_balance_loss,
     count_expert_slots,
 )
+from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
+from diamond.dsl.vocabulary.queries.experts import may_drop_tokens, normalizes_top_k
 from diamond.runtime.models.blocks import apply_blocks
+from diamond.runtime.models.expert_layers import ExpertDense, Multiply, apply_kernels
 from diamond.runtime.models.layers import Dense, make_normal_param
 from diamond.runtime.models.transformer import (
     BlockBase,
@@ -66,6 +70,8 @@ class Mixture(nnx.Module):
     ) -> None:
         self.routing = routing
         self.is_gated = config.mlp == "swiglu"
+        self.normalizes = normalizes_top_k(config, routing.top_k)
+        self.belongs_to_model = config.experts is not None
         width = config.width
         hidden_size = max(1, round(config.width * config.expansion))
         num_local_experts = axes.local_size(EXPERT_DIM, routing.experts)
@@ -81,16 +87,26 @@ class Mixture(nnx.Module):
             fp32_output=True,
         )
         # SwiGLU stacks its gate and value projections along the `gate` dim.
-        self.up = make_normal_param(
+        up = make_normal_param(
             (num_local_experts, width, 2 if self.is_gated else 1, local_hidden_size),
             1 / math.sqrt(width),
             (EXPERT_DIM, "embed", "gate", "mlp"),
         )
-        self.down = make_normal_param(
+        down = make_normal_param(
             (num_local_experts, local_hidden_size, width),
             1 / math.sqrt(2 * config.layers * hidden_size),
             (EXPERT_DIM, "mlp", "embed"),
         )
+        # Checkpoints name the kernels of experts that `expert(...)` declares `up` and
+        # `down`, so those cannot be layers, whose kernels would be `up/kernel`.
+        group = self.tensor_group
+        self.up = ExpertDense(up, column_group=group) if config.experts else up
+        self.down = ExpertDense(down, row_group=group) if config.experts else down
+
+    @property
+    def has_slots(self) -> bool:
+        """Whether each expert takes a fixed number of rows, and may drop the rest."""
+        return self.expert_group is not None or may_drop_tokens(self.routing)
 
     def __call__(self, x: jax.Array) -> tuple[jax.Array, RoutingStats]:
         """Routes all tokens of `x`, `[examples, tokens, width]`, as one group.
@@ -102,16 +118,19 @@ class Mixture(nnx.Module):
         top_k = self.routing.top_k
         probabilities = jax.nn.softmax(widen_to_fp32(self.router(tokens)), axis=-1)
         weights, choices = jax.lax.top_k(probabilities, top_k)
-        # A single weight would normalize to 1 and pass no gradient to the router.
-        if top_k > 1:
+        if self.normalizes:
             weights = weights / jnp.sum(weights, axis=1, keepdims=True)
-        capacity = count_expert_slots(self.routing, len(tokens))
-        slots = assign_to_experts(choices, self.routing.experts, capacity)
-        y = self._dispatch_and_combine(tokens, weights.astype(x.dtype), slots)
+        y, slots = self._dispatch_and_combine(tokens, weights.astype(x.dtype), choices)
         has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
         dropped = 1 - has_slot.mean(axis=1, dtype=probabilities.dtype)
-        stats = RoutingStats(compute_balance_loss(probabilities, choices), dropped)
-        return y.reshape(x.shape), stats
+        # A model's own experts are balanced within each example, so that the loss is
+        # the same on every mesh. The others are balanced over all tokens of `x`.
+        num_groups = len(x) if self.belongs_to_model else 1
+        imbalances = jax.vmap(compute_balance_loss)(
+            probabilities.reshape(num_groups, -1, self.routing.experts),
+            choices.reshape(num_groups, -1, top_k),
+        )
+        return y.reshape(x.shape), RoutingStats(imbalances.mean(), dropped)
 
     def route_groups(self, x: jax.Array, groups: Any) -> tuple[jax.Array, RoutingStats]:
         """Like `__call__`, but routes each group of token positions separately.
@@ -130,38 +149,55 @@ class Mixture(nnx.Module):
         return jnp.concatenate(outputs, axis=1)[:, order], _average_stats(all_stats)
 
     def _dispatch_and_combine(
-        self, tokens: jax.Array, weights: jax.Array, slots: ExpertSlots
-    ) -> jax.Array:
-        """Runs `[tokens, width]` through the experts and sums the weighted outputs."""
+        self, tokens: jax.Array, weights: jax.Array, choices: jax.Array
+    ) -> tuple[jax.Array, ExpertSlots]:
+        """Returns the weighted sum of each token's experts, and the choices' slots."""
         if self.tensor_group is not None:
             tokens = self.tensor_group.copy_to_group(tokens)
             weights = self.tensor_group.copy_to_group(weights)
-        x = slots.dispatch(tokens)
-        if self.expert_group is None:
-            y = self._apply_experts(x)
+        if self.has_slots:
+            capacity = count_expert_slots(self.routing, len(tokens))
+            slots = assign_to_experts(choices, self.routing.experts, capacity)
+            y = slots.combine(self._apply_to_slots(slots.dispatch(tokens)), weights)
         else:
-            # [E, C, width] -> [E/N, N C, width] on each of N devices, and back.
-            x = self.expert_group.all_to_all(x, split_dim=0, concat_dim=1)
-            y = self._apply_experts(x)
-            y = self.expert_group.all_to_all(y, split_dim=1, concat_dim=0)
-        y = slots.combine(y, weights)
+            tiles = sort_by_expert(choices, self.routing.experts)
+            rows = self._apply_experts(tiles.dispatch(tokens), tiles.multiply)
+            y, slots = tiles.combine(rows, weights), tiles.slots
         # Under tensor parallelism these are partial sums. Reducing after the combine
         # sends one vector per token instead of one per slot.
-        return y if self.tensor_group is None else self.tensor_group.sum_over_group(y)
+        if self.tensor_group is not None:
+            y = self.tensor_group.sum_over_group(y)
+        return y, slots
 
-    def _apply_experts(self, x: jax.Array) -> jax.Array:
-        """Maps `[local experts, slots, width]` to the same shape."""
-        num_local_experts, width, _, _ = self.up.shape
-        kernel = self.up[...].reshape(num_local_experts, width, -1)
-        up = checkpoint_name(jnp.einsum("esw,ewh->esh", x, kernel), EXPERT_PRODUCT)
+    def _apply_to_slots(self, x: jax.Array) -> jax.Array:
+        """Maps `[experts, slots, width]` to the same shape, on any devices."""
+
+        def multiply(rows: jax.Array, kernels: jax.Array) -> Any:
+            product = jnp.einsum("esm,emn->esn", rows, kernels)
+            return checkpoint_name(product, EXPERT_PRODUCT)
+
+        if self.expert_group is None:
+            return self._apply_experts(x, multiply)
+        # [E, C, width] -> [E/N, N C, width] on each of N devices, and back.
+        x = self.expert_group.all_to_all(x, split_dim=0, concat_dim=1)
+        y = self._apply_experts(x, multiply)
+        return self.expert_group.all_to_all(y, split_dim=1, concat_dim=0)
+
+    def _apply_experts(self, rows: jax.Array, multiply: Multiply) -> jax.Array:
+        """Passes rows through their experts, which `multiply` knows."""
+
+        def project(layer: Any, x: jax.Array) -> jax.Array:
+            if isinstance(layer, ExpertDense):
+                return layer(x, multiply)
+            return apply_kernels(layer[...], x, multiply)
+
+        up = project(self.up, rows)
         if self.is_gated:
             gate, up = jnp.split(up, 2, axis=-1)
             hidden = jax.nn.silu(gate) * up
         else:
             hidden = jax.nn.gelu(up)
-        y = jnp.einsum("esh,ehw->esw", hidden, self.down[...])
-        named: jax.Array = checkpoint_name(y, EXPERT_PRODUCT)
-        return named
+        return project(self.down, hidden)
 
 
 class MixtureBlock(BlockBase):
@@ -251,7 +287,7 @@ def apply_with_metrics(
 ) -> tuple[Any, dict[str, jax.Array]]:
     """Applies a model for evaluation and returns its outputs and per-example metrics.
 
-    A mixture of experts reports `dropped`, the fraction of routing choices that
+    A mixture under `expert` reports `dropped`, the fraction of routing choices that
     exceeded expert capacity. Other models report no metrics. With `may_factor`, a long
     sequence gives `WholeLogits`. One device's shard of a transformer takes whole
     examples, and returns the outputs for all of their tokens and classes.
@@ -260,7 +296,7 @@ def apply_with_metrics(
     head = cls.factor_whole_logits if may_factor else cls.gather_logits
     if isinstance(module, cls) and module.sequence_group is not None:
         x = module.sequence_group.select_tokens(x)
-    if not isinstance(module, MixtureModule):
+    if not _has_capacity(module):
         return apply_with_penalty(module, x, None, head)[0], {}
     # Route examples separately, so that results do not depend on the rest of the batch.
     features, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
@@ -270,14 +306,21 @@ def apply_with_metrics(
 def prepare_evaluation(module: Any) -> Any:
     """Returns what a user's loss calls in place of `module` in an evaluation.
 
-    For a mixture or a shard of a transformer, that is `apply_with_metrics`.
+    That is `apply_with_metrics` for a transformer's shard, or experts with a capacity.
     """
     is_shard = isinstance(module, TransformerModule) and (
         module.vocab_group or module.sequence_group
     )
-    if is_shard or isinstance(module, MixtureModule):
+    if is_shard or _has_capacity(module):
         return lambda tokens: apply_with_metrics(module, tokens)[0]
     return module
+
+
+def _has_capacity(module: Any) -> bool:
+    """Returns whether a model has experts whose capacity `expert` has set."""
+    if not isinstance(module, MixtureModule):
+        return False
+    return may_drop_tokens(module.routing) or not module.blocks[0].mlp.belongs_to_model
 
 
 def lift_capacity(model: Any) -> Any:

@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
+from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.runtime.reference.shards import count_devices, find_strategy
 
 Batch = Mapping[str, Any]  # Named arrays with a common leading dim of examples.
@@ -86,7 +87,7 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
     if not task.has_sharded_layers:
         if count_devices(scheme, Tensor, Sequence, Expert) > 1:
             return count_devices(scheme, Rows)  # XLA's axes compute as one device.
-    elif find_strategy(scheme, Expert) is not None or has_pipeline_codec(scheme):
+    elif task.routed_loss is not None or has_pipeline_codec(scheme):
         # Tokens compete for expert capacity, and share the statistics of a pipeline's
         # codec, within one microbatch of one device.
         num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
@@ -142,7 +143,7 @@ def add_routing_groups(scheme: Scheme, batch: Batch) -> Batch:
     """
     sequence = find_strategy(scheme, Sequence)
     num_devices = count_devices(scheme, Sequence)
-    if sequence is None or num_devices == 1 or find_strategy(scheme, Expert) is None:
+    if sequence is None or num_devices == 1 or find_experts(scheme) is None:
         return batch
     positions = np.arange(np.shape(batch["x"])[1])
     groups = positions.reshape(num_devices, -1)

@@ -33,6 +33,7 @@ from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.queries.experts import find_experts, may_drop_tokens
 from diamond.dsl.vocabulary.queries.roles import (
     has_private_files,
     iter_active_strategies,
@@ -81,12 +82,6 @@ class _ModelSpec(NamedTuple):
     adapt: Lora | None
     num_categories: int
     has_x64: bool  # part of the key, because it changes default dtypes
-
-
-def find_experts(scheme: Scheme) -> Expert | None:
-    """Returns the scheme's mixture-of-experts settings, or None if it has none."""
-    strategies = (clause.strategy for clause in scheme.parallelism)
-    return next((config for config in strategies if isinstance(config, Expert)), None)
 
 
 def count_categories(preprocessing: Mapping[str, Any]) -> int:
@@ -207,7 +202,9 @@ def _build_model_task(
     """Builds the task. `stage_blocks` is None unless the model is pipelined."""
     config, experts = spec.model, spec.experts
     objective = make_objective(train, loss, num_outputs=spec.num_outputs)
-    model = _build_shard(spec, UNSHARDED)._replace(has_experts=experts is not None)
+    # Without either of these, a token's result is its own, as in a dense model.
+    is_routed = bool(experts and (experts.balance or may_drop_tokens(experts)))
+    model = _build_shard(spec, UNSHARDED)._replace(has_experts=is_routed)
     if stage_blocks is None:
         model = model._replace(shard=functools.partial(_build_shard, spec))
         if not isinstance(config, Transformer):

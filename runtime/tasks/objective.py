@@ -71,7 +71,8 @@ class Objective(NamedTuple):
         """Returns the training loss, plus the load-balancing penalty of any experts."""
         examples, loss = dict(batch), self.loss(axes)
         groups = examples.pop(ROUTING_GROUPS, [None])[0]
-        is_plain = axes == UNSHARDED and not isinstance(module, MixtureModule)
+        has_penalty = isinstance(module, MixtureModule) and module.routing.balance > 0
+        is_plain = axes == UNSHARDED and groups is None and not has_penalty
         if is_plain and not self.accepts_shards:
             return loss(module, examples)
         penalties = []

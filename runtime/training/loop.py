@@ -12,7 +12,7 @@ with its own data, as in federated learning.
 import contextlib
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from diamond.runtime.console.progress import (
@@ -27,9 +27,10 @@ from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import ARCHIVED
+from diamond.runtime.system.notes import WarningNote
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine, Evaluation, MisfitError, iter_steps
-from diamond.runtime.training.evaluation.site_metrics import find_worst_site
+from diamond.runtime.training.evaluation.remarks import describe_evaluation
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
     CONVERGED,
@@ -171,6 +172,7 @@ class _Loop:
     stop_requests: StopRequests
     controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
+    warnings: set[str] = field(default_factory=set)  # Each is given only once.
 
     def run(self, state: Any) -> TrainingResult:
         """Trains to the end, rolling back on non-finite values if so configured."""
@@ -310,11 +312,11 @@ class _Loop:
         ):
             self.log.write_evaluation(step, metrics, site_metrics)
         self.progress.report_evaluation(step, metrics)
-        if metrics:
-            self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
-        if (worst := find_worst_site(site_metrics)) is not None:
-            summary = format_metrics(site_metrics[worst])
-            self.progress.note(f"step {step:,}: worst site, {worst}: {summary}")
+        for note in describe_evaluation(step, metrics, site_metrics):
+            if note not in self.warnings:
+                self.progress.note(note)
+            if isinstance(note, WarningNote):
+                self.warnings.add(note)
         if self.controller.record_evaluation(step, metrics):
             self.store.checkpoints.best_step = step
             self._save(state)

@@ -15,24 +15,34 @@ mixture-of-experts", arXiv 2211.15841, 2022.
 """
 
 import functools
+import math
 from collections.abc import Callable
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
+from jax.custom_batching import sequential_vmap
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.expert import ExpertSlots
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
+from diamond.compiler.plan.scopes import name_repeats_scope, name_rows_scope
 
 # An expert with the mean load fills at least this many tiles.
 _MIN_TILES = 4
 # An accelerator multiplies several tiles at once, and copies their kernels for that.
 # The copies have at most this many values, unless one kernel alone has more.
 _MAX_COPIED_VALUES = 2**27
+# A CPU does the same with kernels that are this narrow, as those of LoRA are.
+_MAX_NARROW_SIDE = 32
+# Otherwise, a CPU multiplies up to this many tiles of one expert at once.
+_MAX_SPAN = 6
+# `(result, span, *operands) -> result` adds the products of some tiles to a result.
+_Visit = Callable[..., Any]
 
 
 class ExpertTiles(NamedTuple):
@@ -62,7 +72,10 @@ class ExpertTiles(NamedTuple):
             transposed: Whether a kernel's outputs come first, as they do in PyTorch.
         """
         tiles = rows.reshape(len(self.owners), -1, rows.shape[1])
-        y = _multiply(tiles, kernels.astype(rows.dtype), self.owners, transposed)
+        with jax.named_scope(
+            name_rows_scope(self.slots.slot_of_choice.size, len(rows))
+        ):
+            y = _multiply(tiles, kernels.astype(rows.dtype), self.owners, transposed)
         named: jax.Array = checkpoint_name(y.reshape(len(rows), -1), EXPERT_PRODUCT)
         return named
 
@@ -86,7 +99,7 @@ def measure_tiles(num_choices: int, num_experts: int) -> tuple[int, int]:
     """
     size = 2 ** max(0, (num_choices // (_MIN_TILES * num_experts)).bit_length() - 1)
     # Each expert may leave one tile partly empty, unless a tile is a single row.
-    return -(-num_choices // size) + num_experts * (size > 1), size
+    return num_choices // size + num_experts * (size > 1), size
 
 
 def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
@@ -103,7 +116,7 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
         >>> tiles.combine(rows, jnp.ones((3, 1))).ravel().tolist()
         [100.0, 20.0, 300.0]
     """
-    experts = choices.ravel().astype(jnp.int32)
+    experts = jnp.asarray(choices, jnp.int32).ravel()
     num_tiles, size = measure_tiles(len(experts), num_experts)
     loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1)
     padding = -loads % size
@@ -127,17 +140,21 @@ def _multiply(
 ) -> jax.Array:
     """Maps `[tiles, B, m]` to `[tiles, B, n]`, each tile by the kernel of its owner.
 
-    JAX's own derivative of this loop would form a gradient of all kernels for each
-    tile, so the backward pass has loops of its own.
+    JAX's own derivative of a loop over tiles would form a gradient of all kernels for
+    each tile, so the backward pass has loops of its own.
     """
     subscripts = "...bm,...nm->...bn" if transposed else "...bm,...mn->...bn"
 
-    def add_tiles(y: jax.Array, index: Any) -> jax.Array:
-        selected = kernels.at[owners[index]].get(mode="clip")
-        return y.at[index].set(jnp.einsum(subscripts, tiles[index], selected))
+    def visit(y: jax.Array, span: _Span, tiles: jax.Array, kernels: jax.Array) -> Any:
+        selected = kernels.at[span.owner].get(mode="clip")
+        product = jnp.einsum(subscripts, span.read(tiles), selected)
+        product = product.reshape(span.length, *y.shape[1:])
+        return jax.lax.dynamic_update_slice_in_dim(y, product, span.start, 0)
 
     shape = (*tiles.shape[:2], kernels.shape[1 if transposed else 2])
-    return _visit_tiles(add_tiles, jnp.zeros(shape, tiles.dtype), owners, kernels)
+    zeros = jnp.zeros(shape, tiles.dtype)
+    y: jax.Array = _choose_loop(kernels, visit)(zeros, owners, tiles, kernels)
+    return y
 
 
 def _multiply_backward(
@@ -145,37 +162,94 @@ def _multiply_backward(
 ) -> tuple[jax.Array, jax.Array, None]:
     """Returns both gradients. Nothing uses that of frozen kernels, so it never runs."""
     tiles, kernels, owners = saved
-    left, right = (cotangent, tiles) if transposed else (tiles, cotangent)
+
+    def visit(total: jax.Array, span: _Span, left: jax.Array, right: jax.Array) -> Any:
+        operands = "...bm,...bn->...mn", span.read(left), span.read(right)
+        product = jnp.einsum(*operands, preferred_element_type=total.dtype)
+        return total.at[span.owner].add(product, mode="drop")
+
     # An expert's gradient sums over all of its tiles, which needs fp32.
     zeros = widen_to_fp32(jnp.zeros_like(kernels))
-
-    def add_tiles(total: jax.Array, index: Any) -> jax.Array:
-        operands = "...bm,...bn->...mn", left[index], right[index]
-        product = jnp.einsum(*operands, preferred_element_type=total.dtype)
-        return total.at[owners[index]].add(product, mode="drop")
-
-    gradient = _visit_tiles(add_tiles, zeros, owners, kernels).astype(kernels.dtype)
-    return _multiply(cotangent, kernels, owners, not transposed), gradient, None
+    operands = (cotangent, tiles) if transposed else (tiles, cotangent)
+    gradient = _choose_loop(kernels, visit)(zeros, owners, *operands)
+    d_tiles = _multiply(cotangent, kernels, owners, not transposed)
+    return d_tiles, gradient.astype(kernels.dtype), None
 
 
 _multiply.defvjp(lambda *args: (_multiply(*args), args[:3]), _multiply_backward)
 
 
-def _visit_tiles(
-    add_tiles: Callable[[jax.Array, Any], jax.Array],
-    result: jax.Array,
-    owners: jax.Array,
-    kernels: jax.Array,
-) -> jax.Array:
-    """Updates `result` by `add_tiles` for all tiles, given as one index or several."""
-    if is_traced_for_cpu():
-        # A CPU loses nothing by a loop whose length depends on the data, so it stops at
-        # the last tile that is in use.
-        num_used = jnp.sum(owners < len(kernels))
-        return jax.lax.fori_loop(0, num_used, lambda i, y: add_tiles(y, i), result)
-    # A GPU would wait for its host after each turn of such a loop, and one small tile
-    # would leave most of its cores idle. It takes few turns, with many tiles in each.
-    most = max(1, _MAX_COPIED_VALUES * len(kernels) // kernels.size)
-    count = max(n for n in range(1, len(owners) + 1)[:most] if len(owners) % n == 0)
-    turns = jnp.arange(len(owners)).reshape(-1, count)
-    return jax.lax.scan(lambda y, index: (add_tiles(y, index), None), result, turns)[0]
+class _Span(NamedTuple):
+    """The consecutive tiles that one turn of a loop multiplies.
+
+    `owner` is a scalar if they all belong to one expert, and else has each tile's.
+    """
+
+    start: Any
+    length: int
+    owner: jax.Array
+
+    def read(self, tiles: jax.Array) -> jax.Array:
+        """Returns the span's part of `tiles`, as one matrix for each owner."""
+        part = jax.lax.dynamic_slice_in_dim(tiles, self.start, self.length)
+        return part.reshape(*self.owner.shape, -1, tiles.shape[2])
+
+
+def _choose_loop(kernels: jax.Array, visit: _Visit) -> Callable[..., Any]:
+    """Returns `(result, owners, *operands) -> result`, which visits all used tiles."""
+    num_experts, *sides = kernels.shape
+    if is_traced_for_cpu() and min(sides) > _MAX_NARROW_SIDE:
+        # Under `vmap`, each turn of such a loop would otherwise copy the whole result.
+        return sequential_vmap(functools.partial(_visit_experts, visit, num_experts))
+    most = max(1, _MAX_COPIED_VALUES // math.prod(sides))
+    return functools.partial(_visit_batches, visit, most)
+
+
+def _visit_batches(
+    visit: _Visit, most: int, result: Any, owners: jax.Array, *operands: Any
+) -> Any:
+    """Visits up to `most` tiles in each turn, whichever experts they belong to.
+
+    This suits a GPU. One tile would leave most of its cores idle, and a loop whose
+    length depends on the data would wait for the host after each turn.
+    """
+    length = max(n for n in range(1, len(owners) + 1)[:most] if len(owners) % n == 0)
+
+    def take_turn(result: Any, turn: Any) -> Any:
+        return visit(result, _Span(turn[0], length, turn[1]), *operands), None
+
+    turns = jnp.arange(0, len(owners), length), owners.reshape(-1, length)
+    return jax.lax.scan(take_turn, result, turns)[0]
+
+
+def _visit_experts(
+    visit: _Visit, num_experts: int, result: Any, owners: jax.Array, *operands: Any
+) -> Any:
+    """Visits the tiles of one expert in each turn, and skips those that are unused.
+
+    This suits a CPU, on which fetching a kernel costs as much as 25 rows of its
+    product. A product's shape must be fixed, so there is a loop for each length of a
+    span. How many turns each of them takes depends on the router.
+    """
+    places = jnp.arange(len(owners))
+    first, end = (
+        jnp.searchsorted(owners, owners, side, method="compare_all")
+        for side in ("left", "right")
+    )
+    is_start = ((places - first) % _MAX_SPAN == 0) & (owners < num_experts)
+    lengths = jnp.where(is_start, jnp.minimum(end - places, _MAX_SPAN), 0)
+    # The starts are sorted by the lengths of their spans, so each loop has a range.
+    starts = jnp.argsort(lengths)
+    stops = jnp.sum(lengths <= jnp.arange(_MAX_SPAN + 1)[:, None], axis=1)
+
+    def take_turn(length: int, index: jax.Array, result: Any) -> Any:
+        start = starts[index]
+        return visit(result, _Span(start, length, owners[start]), *operands)
+
+    possible = range(1, min(_MAX_SPAN, len(owners)) + 1)
+    # Estimates count as if the loops took equally many turns, and visited all tiles.
+    with jax.named_scope(name_repeats_scope(Fraction(len(owners), sum(possible)))):
+        for length in possible:
+            body = functools.partial(take_turn, length)
+            result = jax.lax.fori_loop(stops[length - 1], stops[length], body, result)
+    return result

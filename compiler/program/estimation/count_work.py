@@ -13,7 +13,11 @@ from diamond.compiler.compat import (
 )
 from diamond.compiler.parallelism.layers.fused_attention import find_choice
 from diamond.compiler.plan import Work
-from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_part
+from diamond.compiler.plan.scopes import (
+    count_turns,
+    parse_branch_fractions,
+    parse_innermost_part,
+)
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.estimation.dataflow import ALIASING
 from diamond.compiler.program.estimation.liveness import FUSIBLE
@@ -36,7 +40,9 @@ _ATTENTION_KERNELS = {
 
 
 def count_work(jaxpr: core.Jaxpr, *, is_on_cpu: bool = True) -> Work:
-    """Returns the work of a jaxpr without dead code. A `while` counts one iteration.
+    """Returns the work of a jaxpr without dead code.
+
+    A `while` counts as one iteration, unless its scope says how many to expect.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -91,6 +97,8 @@ def _count_bodies(
     if name == "cond" and not any(map(_is_pipeline_branch, bodies)):
         return max(counts, key=Counter.total)
     total = sum(counts, Counter())
+    if name == "while":
+        total = _scale(total, count_turns(equation))
     if name == "scan":
         total = _scale(total, params["length"])
         num_consts, num_carry = count_scan_operands(params)

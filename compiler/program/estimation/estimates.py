@@ -33,6 +33,7 @@ from diamond.compiler.plan.plan import (
     find_due_exchanges,
     list_step_variants,
 )
+from diamond.compiler.plan.scopes import count_turns
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
 from diamond.compiler.program.estimation.count_work import count_part_flops, count_work
 from diamond.compiler.program.placements import choose_executables
@@ -177,6 +178,8 @@ def _count_repeated_flops(jaxpr: core.Jaxpr, cache: dict[core.Jaxpr, float]) -> 
         if name == "shard_map":  # Its loops cannot be lowered without its mesh.
             continue
         inner = [_count_repeated_flops(body, cache) for body in bodies]
+        if (turns := count_turns(equation)) != 1:
+            total += float(turns - 1) * sum(map(_count_body_flops, bodies))
         if name != "scan":
             total += max(inner) if name == "cond" else sum(inner)
             continue

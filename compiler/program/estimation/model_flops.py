@@ -15,6 +15,7 @@ import jax.numpy as jnp
 from jax.extend import core
 
 from diamond.compiler.compat import count_scan_operands, iter_inner_jaxprs
+from diamond.compiler.plan.scopes import count_turns, parse_used_share
 from diamond.compiler.step.task import BatchShapes
 
 
@@ -53,7 +54,9 @@ def _count_jaxpr(jaxpr: core.Jaxpr, inputs: Sequence[bool]) -> tuple[int, list[b
     total = 0
     for equation in jaxpr.eqns:
         flops, outputs = _count_equation(equation, [*map(is_active, equation.invars)])
-        total += flops
+        if flops:
+            share = parse_used_share(str(equation.source_info.name_stack))
+            total += round(flops * share * count_turns(equation))
         for var, needs_gradient in zip(equation.outvars, outputs, strict=True):
             dtype = getattr(var.aval, "dtype", bool)
             if needs_gradient and jnp.issubdtype(dtype, jnp.inexact):
@@ -74,7 +77,7 @@ def _count_equation(
             if after == before:
                 return equation.params["length"] * flops, outputs
             inputs[start : start + num_carry] = after
-    # A `cond` counts as its costliest branch, and a `while` as one iteration.
+    # A `cond` counts as its costliest branch, and a `while` as one iteration here.
     counts = [_count_jaxpr(body, inputs) for body in bodies]
     flops = max((flops for flops, _ in counts), default=0)
     flops += count_product_flops(equation) * (1 + sum(inputs))

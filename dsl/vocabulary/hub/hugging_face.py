@@ -1,9 +1,9 @@
 """Converts between Diamond's `Transformer` settings and Hugging Face's `config.json`.
 
 Reading is used to start from pretrained weights, and writing to export a run. The
-supported architectures are Llama, Mistral, Qwen2, Qwen3 and GPT-2. Options that
-`Transformer` cannot reproduce are rejected rather than ignored, because the weights
-would still load but compute a different function.
+supported architectures are Llama, Mistral, Mixtral, Qwen2, Qwen3, Qwen3 MoE and GPT-2.
+Options that `Transformer` cannot reproduce are rejected rather than ignored, because
+the weights would still load but compute a different function.
 """
 
 import json
@@ -21,12 +21,13 @@ from diamond.dsl.vocabulary.hub.hugging_face_keys import (
     unsupported_error,
 )
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
+from diamond.dsl.vocabulary.queries.experts import normalizes_top_k
 
 CONFIG = "config.json"
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 MAX_CONFIG_BYTES = 2**20
 # Settings that belong to a training run, and need not survive an export.
-TRAINING_SETTINGS = frozenset({"context", "dropout"})
+TRAINING_SETTINGS = frozenset({"context", "dropout", "balance"})
 # For each supported `model_type`, the allowed values of options that `Transformer`
 # cannot vary. An absent option is assumed to have the first value.
 FIXED_OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
@@ -34,6 +35,13 @@ FIXED_OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
     "mistral": {"hidden_act": ("silu", "swish")},
     "qwen2": {"hidden_act": ("silu", "swish")},
     "qwen3": {"hidden_act": ("silu", "swish"), "attention_bias": (False,)},
+    "mixtral": {"hidden_act": ("silu", "swish"), "router_jitter_noise": (0.0,)},
+    "qwen3_moe": {
+        "hidden_act": ("silu", "swish"),
+        "attention_bias": (False,),
+        "decoder_sparse_step": (1,),
+        "mlp_only_layers": (None, []),
+    },
     "gpt2": {
         "activation_function": ("gelu_new", "gelu_pytorch_tanh", "gelu_fast"),
         "scale_attn_weights": (True,),
@@ -236,18 +244,21 @@ def _resolve_sizes(model: Transformer) -> dict[str, Any]:
         "head_dim": model.head_dim or model.width // model.heads,
         "expansion": round(model.width * model.expansion),
         "max_positions": count_positions(model),
+        "top_k_norm": normalizes_top_k(model, model.top_k),
     }
 
 
 def _build_llama_config(model: Transformer) -> dict[str, Any]:
     """Builds the config of Llama, or of the variant with the feature `model` needs."""
-    if model.qk_norm:
-        variant = "Qwen3"
+    if model.experts is not None:
+        variant = "qwen3_moe" if model.qk_norm else "mixtral"
+    elif model.qk_norm:
+        variant = "qwen3"
     elif model.bias == "qkv":
-        variant = "Qwen2"
+        variant = "qwen2"
     else:  # Llama's heads must divide its width, whatever `head_dim` is.
         is_uneven = model.width % model.heads and model.bias == "none"
-        variant = "Mistral" if model.window or is_uneven else "Llama"
+        variant = "mistral" if model.window or is_uneven else "llama"
     rope: dict[str, Any] = {"rope_theta": model.rope_theta, "rope_type": "default"}
     match model.rope_scaling:
         case LinearScaling(factor=factor):
@@ -262,8 +273,8 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
             }
     sizes = _resolve_sizes(model)
     config = {
-        "architectures": [f"{variant}ForCausalLM"],
-        "model_type": variant.lower(),
+        "architectures": [name_architecture(variant)],
+        "model_type": variant,
         "vocab_size": model.vocabulary,
         "hidden_size": model.width,
         "intermediate_size": max(1, round(model.width * model.expansion)),
@@ -280,20 +291,39 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
         "rope_theta": model.rope_theta,
         "rope_scaling": rope if model.rope_scaling else None,
     }
-    if variant == "Llama":
+    if variant == "llama":
         has_bias = model.bias == "all"
         config |= {"attention_bias": has_bias, "mlp_bias": has_bias}
-    if variant == "Mistral":
+    if variant in ("mistral", "mixtral"):
         config["sliding_window"] = model.window
-    elif model.window and variant != "Llama":
+    elif model.window and variant != "llama":
         config["sliding_window"] = model.window
         config |= {"use_sliding_window": True, "max_window_layers": 0}
+    if model.experts is not None:
+        config["num_experts_per_tok"] = model.top_k
+    if variant == "mixtral":
+        config["num_local_experts"] = model.experts
+    elif variant == "qwen3_moe":
+        config["num_experts"] = model.experts
+        config["moe_intermediate_size"] = config["intermediate_size"]
+        config["norm_topk_prob"] = sizes["top_k_norm"]
     return config
+
+
+def name_architecture(model_type: str) -> str:
+    """Returns the name of the class of `transformers` that has a model and its head.
+
+    Example:
+        >>> name_architecture("qwen3_moe")
+        'Qwen3MoeForCausalLM'
+    """
+    name = model_type.title().replace("_", "")
+    return "GPT2LMHeadModel" if model_type == "gpt2" else f"{name}ForCausalLM"
 
 
 def _build_gpt2_config(model: Transformer) -> dict[str, Any]:
     return {
-        "architectures": ["GPT2LMHeadModel"],
+        "architectures": [name_architecture("gpt2")],
         "model_type": "gpt2",
         "vocab_size": model.vocabulary,
         "n_embd": model.width,

@@ -20,6 +20,7 @@ GPT2_ALIASES = {
 }
 # What `transformers` assumes if the key is absent. A null means something else.
 DEFAULT_KV_HEADS = {"mistral": 8, "qwen2": 32, "qwen3": 32}
+DEFAULT_KV_HEADS |= {"mixtral": 8, "qwen3_moe": 4}
 DEFAULT_WINDOW, DEFAULT_FULL_LAYERS = 4096, 28
 
 
@@ -34,8 +35,9 @@ def unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
 
 
 def parse_llama(config: Config) -> dict[str, Any]:
-    """Converts a Llama, Mistral or Qwen config."""
+    """Converts the config of Llama, Mistral or Qwen, or of one of their mixtures."""
     model_type = config["model_type"]
+    is_mixtral, is_qwen_moe = model_type == "mixtral", model_type == "qwen3_moe"
     width = config["hidden_size"]
     num_heads = config["num_attention_heads"]
     bias = "qkv" if model_type == "qwen2" else "none"
@@ -55,22 +57,47 @@ def parse_llama(config: Config) -> dict[str, Any]:
     num_kv_heads = config.get("num_key_value_heads", default_kv_heads)
     # As in `transformers`, the older key replaces all of the newer, even its theta.
     rope = config.get("rope_scaling") or config.get("rope_parameters") or {}
-    rope_theta: Any = rope.get("rope_theta", config.get("rope_theta", 1e4))
+    default_theta = 1e6 if is_mixtral else 1e4
+    rope_theta: Any = rope.get("rope_theta", config.get("rope_theta", default_theta))
+    hidden_size = config[
+        "moe_intermediate_size" if is_qwen_moe else "intermediate_size"
+    ]
     return {
         "layers": config["num_hidden_layers"],
         "width": width,
         "heads": num_heads,
         "kv_heads": None if num_kv_heads == num_heads else num_kv_heads,
         "head_dim": head_dim,
-        "expansion": config["intermediate_size"] / width,
+        "expansion": hidden_size / width,
         "vocabulary": config["vocab_size"],
         "tied": config.get("tie_word_embeddings", False),
         "bias": bias,
-        "qk_norm": model_type == "qwen3",
-        "norm_eps": config.get("rms_norm_eps", 1e-6),
+        "qk_norm": model_type == "qwen3" or is_qwen_moe,
+        "norm_eps": config.get("rms_norm_eps", 1e-5 if is_mixtral else 1e-6),
         "window": _parse_window(config),
         "rope_theta": float(rope_theta),
         "rope_scaling": _parse_rope_scaling(rope, config),
+        **(_parse_experts(config) if is_mixtral or is_qwen_moe else {}),
+    }
+
+
+def _parse_experts(config: Config) -> dict[str, Any]:
+    """Converts the settings of the router of Mixtral or of Qwen3 MoE."""
+    is_mixtral = config["model_type"] == "mixtral"
+    # Both models take the number under either name.
+    names = "num_local_experts", "num_experts"
+    counts = {config[name] for name in names if name in config}
+    if len(counts) > 1:
+        raise ValueError("`num_experts` and `num_local_experts` must be equal")
+    top_k = config.get("num_experts_per_tok", 2 if is_mixtral else 8)
+    is_normalized = is_mixtral or bool(config.get("norm_topk_prob"))
+    # Their balance loss is `top_k` for an even router, and ours is 1.
+    balance = top_k * config.get("router_aux_loss_coef", 1e-3)
+    return {
+        "experts": int(counts.pop()) if counts else 8 if is_mixtral else 128,
+        "top_k": top_k,
+        "top_k_norm": None if is_normalized == (top_k > 1) else is_normalized,
+        "balance": float(balance) if config.get("output_router_logits") else 0.0,
     }
 
 
@@ -79,10 +106,13 @@ def _parse_window(config: Config) -> int | None:
     model_type = config["model_type"]
     if model_type == "llama":
         return None
-    window: int | None = config.get("sliding_window", DEFAULT_WINDOW)
-    is_qwen = model_type != "mistral"
+    default = None if model_type == "mixtral" else DEFAULT_WINDOW
+    window: int | None = config.get("sliding_window", default)
+    is_qwen = model_type.startswith("qwen")
     if is_qwen and not config.get("use_sliding_window"):
         window = None
+    if model_type in ("mixtral", "qwen3_moe"):  # These treat all layers alike.
+        return window
     if layer_types := config.get("layer_types"):
         kinds = set(layer_types)
         if kinds == {"full_attention"}:

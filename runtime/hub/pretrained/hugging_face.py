@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.hub.hugging_face import (
     SINGLE_FILE,
     build_config,
     find_differences,
+    name_architecture,
     parse_settings,
     read_config,
     restate_format_1,
@@ -30,7 +31,11 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.hub.pretrained.hugging_face_params import ParamMapping, map_params
+from diamond.runtime.hub.pretrained.hugging_face_params import (
+    ParamMapping,
+    map_params,
+    name_mixture,
+)
 from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.lazy import LazyTensor
@@ -74,6 +79,8 @@ def from_hugging_face(
     mappings = tuple(map_params(model))
     [embed] = mappings[0].hf_names
     tensors = _add_prefix(tensors, embed.partition(".")[0])
+    if model.experts is not None:
+        tensors = _split_experts(model, tensors)
     head = tensors.pop(HEAD, None) if model.tied else None
     if head is not None:  # A tied matrix may be stored under either name, or both.
         tensors.setdefault(embed, head)
@@ -113,6 +120,28 @@ def _add_prefix(tensors: Tensors, prefix: str) -> Tensors:
     return renamed
 
 
+def _split_experts(model: Transformer, tensors: Tensors) -> Tensors:
+    """Renames and splits a mixture that was saved as `transformers` 5 holds it.
+
+    In memory, both families call the mixture `mlp`, and have all experts in two
+    tensors. The results are views, so nothing is read.
+    """
+    mixture, gate, up, down = name_mixture(model)
+    layers = {"gate_up_proj": (gate, up), "down_proj": (down,)}
+    split: Tensors = {}
+    for stored_name, array in tensors.items():
+        name = stored_name.replace(".mlp.", f".{mixture}.")
+        prefix, _, last = name.rpartition(".")
+        if last not in layers or array.ndim != 3:
+            split[name] = array
+            continue
+        for index, expert in enumerate(array):
+            parts = np.array_split(expert, len(layers[last]))
+            for layer, part in zip(layers[last], parts, strict=True):
+                split[f"{prefix}.{index}.{layer}.weight"] = part
+    return split
+
+
 def _check_tensors(mapping: ParamMapping, tensors: Tensors) -> None:
     for name in mapping.hf_names:
         array = tensors[name]
@@ -143,8 +172,9 @@ def _check_settings(
     """Raises `ValueError` if `model` and the config in `source` differ."""
     settings = shorten_context(parse_settings(config, source), model.context)
     settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
-    stored = replace(model, **{"max_positions": None} | settings)
-    names = [*settings, "max_positions"]
+    settings.pop("balance", None)  # It is no part of the architecture.
+    settings = {"max_positions": None, "experts": None} | settings
+    stored, names = replace(model, **settings), list(settings)
     if differences := list(find_differences(model, stored, names)):
         name, actual, expected = differences[0]
         raise ValueError(
@@ -200,8 +230,7 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
         config = restate_format_1(config)
         _check_settings(model, config, source)
     # The base model may lack a head.
-    kind = config["model_type"]
-    name = "GPT2LMHeadModel" if kind == "gpt2" else f"{kind.capitalize()}ForCausalLM"
+    name = name_architecture(config["model_type"])
     config = config | {"architectures": [name], "vocab_size": model.vocabulary}
     max_positions = config.get("max_position_embeddings")
     if isinstance(max_positions, int) and max_positions < model.context:
@@ -279,15 +308,17 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) 
         path = mapping.name.removesuffix(".kernel")
         if f"{path}.{ADAPTER_KEY}.a" not in tensors or mapping.fan_in is None:
             continue
-        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(mapping.fan_in, -1)
-        b = tensors[f"{path}.{ADAPTER_KEY}.b"]
+        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(-1, mapping.fan_in, adapter.rank)
+        b_slices = mapping.unstack(tensors[f"{path}.{ADAPTER_KEY}.b"])
         # Fused projections, such as q, k and v, share A and each take a slice of B.
-        for name, b_slice in zip(mapping.hf_names, mapping.unstack(b), strict=True):
+        # Each expert has an A of its own.
+        a_copies = [each for each in a for _ in range(len(b_slices) // len(a))]
+        for name, a_copy, b in zip(mapping.hf_names, a_copies, b_slices, strict=True):
             module = name.removesuffix(".weight")
             modules.add(module if adapter.targets else module.split(".")[-1])
             prefix = f"base_model.model.{module}"
-            hf_tensors[f"{prefix}.lora_A.weight"] = a.T
-            hf_tensors[f"{prefix}.lora_B.weight"] = b_slice.reshape(len(b), -1).T
+            hf_tensors[f"{prefix}.lora_A.weight"] = a_copy.T
+            hf_tensors[f"{prefix}.lora_B.weight"] = b.reshape(len(b), -1).T
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

@@ -7,6 +7,8 @@ exporting LoRA adapters. Besides the names, the layouts of linear layers differ:
 * GPT-2 stores `[inputs, outputs]`, with q, k and v concatenated.
 * Diamond stores `[*inputs, *outputs]`, e.g. with a separate dim for the heads. It
   stacks q, k and v along an extra dim, and likewise the two SwiGLU projections.
+
+Mixtral and Qwen3 MoE store each expert as layers of its own, and Diamond stacks them.
 """
 
 import math
@@ -31,6 +33,9 @@ class ParamMapping(NamedTuple):
         fan_in: Number of input features of a kernel. None for other parameters.
         stack_dim: Dim along which the tensors are stacked. None for a single tensor.
         is_transposed: Whether Hugging Face stores `[outputs, inputs]`.
+        num_experts: If set, the parameter's first dim counts this many experts, and
+            `hf_names` lists their tensors expert by expert. The other attributes
+            describe one expert.
     """
 
     name: str
@@ -39,6 +44,16 @@ class ParamMapping(NamedTuple):
     fan_in: int | None = None
     stack_dim: int | None = None
     is_transposed: bool = False
+    num_experts: int | None = None
+
+    def split_experts(self) -> list["ParamMapping"]:
+        """Returns the mapping of each expert's part of the parameter."""
+        assert self.num_experts is not None
+        count = len(self.hf_names) // self.num_experts
+        return [
+            self._replace(hf_names=self.hf_names[i : i + count], num_experts=None)
+            for i in range(0, len(self.hf_names), count)
+        ]
 
     @property
     def hf_shape(self) -> tuple[int, ...]:
@@ -51,6 +66,10 @@ class ParamMapping(NamedTuple):
 
     def from_hf(self, tensors: Tensors) -> LazyTensor:
         """Returns the Diamond parameter as a lazy view of the Hugging Face tensors."""
+        if self.num_experts:
+            return LazyStack(
+                [each.from_hf(tensors) for each in self.split_experts()], 0
+            )
         views = []
         for name in self.hf_names:
             array = tensors[name]
@@ -60,6 +79,9 @@ class ParamMapping(NamedTuple):
 
     def unstack(self, array: NDArray[Any]) -> list[NDArray[Any]]:
         """Splits an array in Diamond's layout into one per Hugging Face tensor."""
+        if self.num_experts:
+            expert = self._replace(num_experts=None)
+            return [part for each in array for part in expert.unstack(each)]
         if self.stack_dim is None:
             return [array]
         return list(np.moveaxis(array, self.stack_dim, 0))
@@ -134,7 +156,6 @@ def _map_llama_block(model: Transformer, block: str, hf: str) -> Iterator[ParamM
     has_bias = model.bias == "all"
     attn = f"{block}.attention"
     q, k, v, out = (f"{hf}.self_attn.{name}_proj" for name in "qkvo")
-    gate, up, down = (f"{hf}.mlp.{name}_proj" for name in ("gate", "up", "down"))
     if kv_heads == heads:
         yield from _map_linear(f"{attn}.qkv", [q, k, v], embed, heads, has_qkv_bias)
     else:  # in grouped-query attention, q has more heads and cannot be stacked
@@ -150,8 +171,38 @@ def _map_llama_block(model: Transformer, block: str, hf: str) -> Iterator[ParamM
     yield from _map_norm(
         f"{block}.mlp_norm", f"{hf}.post_attention_layernorm", model.width
     )
+    if model.experts is not None:
+        yield from _map_mixture(model, f"{block}.mlp", hf)
+        return
+    gate, up, down = (f"{hf}.mlp.{name}_proj" for name in ("gate", "up", "down"))
     yield from _map_linear(f"{block}.mlp.up", [gate, up], embed, hidden, has_bias)
     yield from _map_linear(f"{block}.mlp.down", [down], hidden, embed, has_bias)
+
+
+def name_mixture(model: Transformer) -> tuple[str, str, str, str]:
+    """Returns the names of a stored mixture, and of an expert's gate, up and down."""
+    if model.qk_norm:  # Of the two families, only Qwen3 has it.
+        return "mlp", "gate_proj", "up_proj", "down_proj"
+    return "block_sparse_moe", "w1", "w3", "w2"
+
+
+def _map_mixture(model: Transformer, mlp: str, hf: str) -> Iterator[ParamMapping]:
+    assert model.experts is not None
+    embed, hidden = (model.width,), (round(model.width * model.expansion),)
+    mixture, gate, up, down = name_mixture(model)
+    router = [f"{hf}.{mixture}.gate"]
+    yield from _map_linear(f"{mlp}.router", router, embed, (model.experts,), False)
+    for name, layers, *shapes in (
+        ("up", [gate, up], embed, hidden),
+        ("down", [down], hidden, embed),
+    ):
+        [expert] = _map_linear(f"{mlp}.{name}", layers, shapes[0], shapes[1], False)
+        hf_names = tuple(
+            f"{hf}.{mixture}.experts.{index}.{tensor}"
+            for index in range(model.experts)
+            for tensor in expert.hf_names
+        )
+        yield expert._replace(hf_names=hf_names, num_experts=model.experts)
 
 
 def _map_gpt2_block(model: Transformer, block: str, hf: str) -> Iterator[ParamMapping]:

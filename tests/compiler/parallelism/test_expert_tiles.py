@@ -1,0 +1,89 @@
+"""Products in tiles against one product for each choice, however uneven the router."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from diamond.compiler.parallelism.layers import expert_tiles
+from diamond.compiler.program.estimation.model_flops import count_model_flops
+
+NUM_EXPERTS = 5
+
+
+@pytest.fixture(params=["cpu", "gpu"])
+def device(request, monkeypatch):
+    """Has these small kernels take the loops that a device takes for large ones."""
+    monkeypatch.setattr(
+        expert_tiles, "is_traced_for_cpu", lambda: request.param == "cpu"
+    )
+    monkeypatch.setattr(expert_tiles, "_MAX_NARROW_SIDE", 0)
+    monkeypatch.setattr(expert_tiles, "_MAX_COPIED_VALUES", 60)  # Five kernels.
+
+
+def draw(num_tokens):
+    """Returns inputs of which expert 0 gets every token, and expert 2 none."""
+    random = np.random.default_rng(0)
+    others = random.choice([1, 3, 4], num_tokens, p=[0.8, 0.15, 0.05])
+    choices = np.stack([others, 0 * others], axis=1)
+    shapes = (num_tokens, 3), (NUM_EXPERTS, 3, 4), (NUM_EXPERTS, 4), (num_tokens, 2)
+    return [random.standard_normal(shape, np.float32) for shape in shapes], choices
+
+
+def in_tiles(arrays, choices, transposed=False):
+    x, kernels, biases, weights = arrays
+    tiles = expert_tiles.sort_by_expert(choices, NUM_EXPERTS)
+    kernels = kernels.mT if transposed else kernels
+    rows = tiles.multiply(tiles.dispatch(x), kernels, transposed=transposed)
+    return jnp.sin(tiles.combine(rows + tiles.select(biases), weights)).sum()
+
+
+def one_by_one(arrays, choices):
+    x, kernels, biases, weights = arrays
+    rows = jnp.einsum("tm,tkmn->tkn", x, kernels[choices]) + biases[choices]
+    return jnp.sin(jnp.einsum("tk,tkn->tn", weights, rows)).sum()
+
+
+@pytest.mark.fast_cases("cpu-99-False", "gpu-99-True")
+@pytest.mark.parametrize("transposed", [False, True])
+@pytest.mark.parametrize("num_tokens", [1, 7, 99, 400])
+def test_values_and_gradients(device, num_tokens, transposed):
+    arrays, choices = draw(num_tokens)
+
+    @jax.jit
+    def both(arrays):
+        found = jax.value_and_grad(in_tiles)(arrays, choices, transposed)
+        return found, jax.value_and_grad(one_by_one)(arrays, choices)
+
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, 1e-4, 1e-4), *both(arrays)
+    )
+
+
+@given(st.lists(st.integers(0, 3000), min_size=1, max_size=200).filter(any))
+def test_the_tiles_hold_any_loads_with_a_quarter_of_padding(loads):
+    count, size = expert_tiles.measure_tiles(sum(loads), len(loads))
+    assert sum(-(-load // size) for load in loads) <= count
+    assert count * size <= 1.25 * sum(loads)
+
+
+def test_padding_is_no_work_that_the_model_needs(device):
+    arrays, choices = draw(99)
+    is_trained = [False, True, False, False]
+    flops = count_model_flops(lambda a, _: in_tiles(a, choices), arrays, {}, is_trained)
+    # The kernels' products and their gradients, and the weighted sum with one gradient.
+    assert flops == pytest.approx(2 * (2 * 198 * 3 * 4) + 2 * (2 * 198 * 4), abs=3)
+
+
+@pytest.mark.slow
+def test_each_example_can_have_its_own_gradient(device):
+    arrays, choices = draw(99)
+    both = np.stack([choices, 4 - choices])
+    found, expected = (
+        jax.jit(jax.vmap(jax.grad(function), (None, 0)))(arrays, both)
+        for function in (in_tiles, one_by_one)
+    )
+    for a, b in zip(found, expected, strict=True):
+        np.testing.assert_allclose(a, b, 1e-4, 1e-4)
