@@ -50,12 +50,17 @@ UPDATES = {"dynamic-update-slice": 1, "scatter": 2}
 LLAMA = """layers = 32; width = 4096; heads = 32; kv_heads = 8; expansion = 3.5
     context = 8192; vocabulary = 128256"""
 SMALL = "layers = 12; width = 768; heads = 12; context = 1024; vocabulary = 50304"
+# The shape of Qwen3-30B-A3B.
+QWEN_MOE = """layers = 48; width = 2048; heads = 32; kv_heads = 4; head_dim = 128
+    qk_norm = true; experts = 128; top_k = 8; expansion = 0.375; balance = 0
+    context = 4096; vocabulary = 151936"""
 # The model, the examples of a step, and further settings of `train`.
 CASES = {
     "block": (LLAMA, 8, "remat = block"),
     "products": (LLAMA, 8, "remat = products"),
     "lora": (f"{LLAMA}; window = 4096", 8, "remat = products; adapt = lora(rank = 16)"),
     "small": (SMALL, 256, "remat = none"),
+    "mixture": (QWEN_MOE, 8, "remat = products; adapt = lora(rank = 16)"),
 }
 SCHEME = """
 model transformer {{ {} }}
@@ -87,6 +92,13 @@ def list_operands(instruction: Instruction, scope: Computation) -> list[Instruct
     return [scope[name] for name in instruction.operands if name in scope]
 
 
+def count_trips(instruction: Instruction) -> int:
+    """Returns how often a loop, a call or a conditional runs its body."""
+    if instruction.opcode != "while":
+        return 1
+    return int(re.search(r'trip_count":\{"n":"(\d+)', instruction.line)[1])
+
+
 class Schedule:
     """The computations of a compiled program, each in the order in which it runs."""
 
@@ -111,13 +123,26 @@ class Schedule:
             elif stage == "done":
                 clock = max(clock, arrivals[each.operands[0]])
             elif each.opcode in ("while", "conditional", "call"):
-                count = 1
-                if each.opcode == "while":
-                    count = int(re.search(r'trip_count":\{"n":"(\d+)', each.line)[1])
-                clock += count * self.estimate_seconds(self._find_body(each))
+                clock += count_trips(each) * self.estimate_seconds(
+                    self._find_body(each)
+                )
             elif each.opcode not in VIEWS:
                 clock += max(MIN_KERNEL_SECONDS, self._time_kernel(each, scope))
         return clock
+
+    def count_expert_flops(
+        self, scope: Computation | None = None, is_inside: bool = False
+    ) -> int:
+        """Returns the FLOPs of all products in tiles, with any that are repeated."""
+        scope, total = scope or self._computations["entry"], 0
+        for each in scope.values():
+            is_tiled = is_inside or "rows:" in each.line
+            if each.opcode in ("while", "conditional", "call", "fusion"):
+                flops = self.count_expert_flops(self._find_body(each), is_tiled)
+                total += flops and count_trips(each) * flops
+            elif is_tiled:
+                total += self._count_flops(each, scope)
+        return total
 
     def _find_body(self, instruction: Instruction) -> Computation:
         keys = r"body|calls|to_apply|branch_computations|false_computation"
@@ -181,6 +206,17 @@ def count_fused_bytes(fusion: Instruction, body: Computation) -> int:
     return read + max(0, count_bytes(fusion) - untouched)
 
 
+def count_needed_expert_flops(scheme: diamond.Scheme) -> int:
+    """Returns a device's FLOPs for the chosen experts, which LoRA leaves frozen."""
+    model, rank = scheme.model, scheme.train.adapt.rank
+    hidden_size = round(model.width * model.expansion)
+    # A frozen kernel is multiplied in both passes, and a factor also gets a gradient.
+    terms = 2 * 3 * model.width * hidden_size
+    terms += 3 * rank * (2 * model.width + 3 * hidden_size)
+    num_tokens = model.context * scheme.data.batch // NUM_DEVICES
+    return 2 * terms * model.layers * model.top_k * num_tokens
+
+
 def measure_case(name: str) -> dict[str, object]:
     """Returns a case's estimated time and share of the peak, and its compiled GiB."""
     scheme, _ = load_text(SCHEME.format(*CASES[name]))
@@ -193,12 +229,16 @@ def measure_case(name: str) -> dict[str, object]:
     seconds = Schedule(text).estimate_seconds()
     is_trained = [tensor.needs_gradient for tensor in program.plan.tensors]
     flops = count_model_flops(task.loss, task.abstract_params(), shapes, is_trained)
-    return {
+    figures = {
         "case": name,
         "seconds": round(seconds, 3),
         "share_of_peak": round(flops / NUM_DEVICES / seconds / PEAK_FLOPS, 3),
         "gib": round(program.executables.count_compiled_bytes(due) / 2**30, 1),
     }
+    if scheme.model.experts:
+        executed = Schedule(text).count_expert_flops()
+        figures["expert_work"] = round(executed / count_needed_expert_flops(scheme), 3)
+    return figures
 
 
 def main() -> None:

@@ -94,8 +94,8 @@ def make_mesh_axes(
         block.axis for block in scheme.replicas if isinstance(block.redundancy, Quorum)
     }
     # `expert` may only place the experts, whose number and routing are the model's.
-    for axis, _ in iter_strategies(scheme, Expert):
-        strategies[axis.name] = find_experts(scheme)
+    for axis, strategy in iter_strategies(scheme, Expert):
+        strategies[axis.name] = find_experts(scheme) or strategy
     return tuple(
         MeshAxis(
             name=axis.name,

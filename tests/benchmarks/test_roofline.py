@@ -42,3 +42,11 @@ def test_the_8b_shape_on_packed_documents(case, least):
     assert least <= figures["share_of_peak"] < 0.7
     # JAX takes three quarters of a GPU's memory, unless it is told otherwise.
     assert figures["gib"] * 2**30 < 0.75 * ACCELERATORS["h100"].memory
+
+
+@pytest.mark.slow
+def test_lora_on_a_mixture_of_30b_fits_and_wastes_little():
+    command = [sys.executable, "-m", "benchmarks.roofline", "mixture"]
+    figures = json.loads(run_with_compilers(command, "h100"))
+    assert 1 <= figures["expert_work"] <= 1.3
+    assert figures["gib"] * 2**30 < 0.75 * ACCELERATORS["h100"].memory

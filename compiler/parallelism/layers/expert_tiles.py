@@ -76,8 +76,11 @@ class ExpertTiles(NamedTuple):
             name_rows_scope(self.slots.slot_of_choice.size, len(rows))
         ):
             y = _multiply(tiles, kernels.astype(rows.dtype), self.owners, transposed)
-        named: jax.Array = checkpoint_name(y.reshape(len(rows), -1), EXPERT_PRODUCT)
-        return named
+        y = y.reshape(len(rows), -1)
+        # LoRA's second product is as large as its layer's, at a fraction of the work,
+        # so `remat = products` is not told to save it.
+        is_cheap = rows.shape[1] <= _MAX_NARROW_SIDE < y.shape[1]
+        return y if is_cheap else checkpoint_name(y, EXPERT_PRODUCT)
 
     def select(self, vectors: jax.Array) -> jax.Array:
         """Gives each row its expert's bias or the like: `[E, n]` -> `[rows, n]`."""
@@ -200,7 +203,10 @@ def _choose_loop(kernels: jax.Array, visit: _Visit) -> Callable[..., Any]:
     num_experts, *sides = kernels.shape
     if is_traced_for_cpu() and min(sides) > _MAX_NARROW_SIDE:
         # Under `vmap`, each turn of such a loop would otherwise copy the whole result.
-        return sequential_vmap(functools.partial(_visit_experts, visit, num_experts))
+        loop: _Visit = sequential_vmap(
+            functools.partial(_visit_experts, visit, num_experts)
+        )
+        return loop
     most = max(1, _MAX_COPIED_VALUES // math.prod(sides))
     return functools.partial(_visit_batches, visit, most)
 
