@@ -17,7 +17,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from benchmarks.frontier.diamond_steps import join_hosts
 from benchmarks.prediction.collectives import become_host, make_collective, time_once
 from diamond.compiler.compat import compile_traced
-from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
+from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
 
@@ -45,7 +45,7 @@ def _print_times(axis: MeshAxis, num_bytes: int) -> None:
     traced = jax.jit(mapped).trace(operand)
     programs = {
         "ring": compile_traced(traced, mesh),
-        "Diamond": compile_with_direct_gathers(traced, mesh, [axis]),
+        "Diamond": compile_with_direct_collectives(traced, mesh, [axis]),
     }
     runs = {name: functools.partial(run, operand) for name, run in programs.items()}
     results = [np.asarray(run().addressable_data(0)) for run in runs.values()]

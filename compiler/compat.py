@@ -32,9 +32,12 @@ HAS_SLOW_ROW_PRODUCTS = jax.__version_info__ < (0, 11)
 # Values in a step's arguments from which memory matters more than a few page faults.
 _LARGE_STATE = 2**24
 _promised_kind: ContextVar[str | None] = ContextVar("promised_kind", default=None)
-# Maps the bytes and the mesh axes of an all-gather to a function `(x, dim, is_tiled)`
-# that computes it, or to None for XLA's own.
-ReplaceGather = Callable[[int, tuple[str, ...]], Callable[..., jax.Array] | None]
+# Maps the kind, the operand's bytes and the mesh axes of an all-gather or a
+# reduce-scatter to a function `(x, dim, is_tiled)` that computes it, or to None for
+# XLA's own.
+ReplaceCollective = Callable[
+    [str, int, tuple[str, ...]], Callable[..., jax.Array] | None
+]
 
 
 def make_mesh(
@@ -208,13 +211,13 @@ def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, A
 def compile_traced(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
-    replace_gather: ReplaceGather | None = None,
+    replace: ReplaceCollective | None = None,
 ) -> jax.stages.Compiled:
     """Lowers and compiles a traced step with Diamond's compiler options.
 
-    With `replace_gather`, it may compute all-gathers in another way, on CPUs only.
+    With `replace`, it may compute collectives in another way, on CPUs only.
     """
-    lowered: jax.stages.Lowered = _lower(traced, mesh, replace_gather)
+    lowered: jax.stages.Lowered = _lower(traced, mesh, replace)
     compiled = lowered.compile(compiler_options=get_compiler_options(mesh))
     is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
     # Return the compiler's scraps to the system: no large array fits between them.
@@ -226,23 +229,10 @@ def compile_traced(
 def _lower(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
-    replace_gather: ReplaceGather | None,
+    replace: ReplaceCollective | None,
 ) -> Any:
     """Lowers with rules of Diamond's own, which leave other programs as they are."""
     from jax._src.interpreters import mlir
-
-    def lower_gather(context: Any, operand: Any, **params: Any) -> Any:
-        from jax._src.lax.parallel import _all_gather_lowering
-
-        assert replace_gather is not None
-        [aval] = context.avals_in
-        names = tuple(jax.tree.leaves(params["axis_name"]))
-        gather = replace_gather(aval.size * aval.dtype.itemsize, names)
-        if gather is None or params["axis_index_groups"] is not None:
-            return _all_gather_lowering(context, operand, **params)
-        dim, is_tiled = params["all_gather_dimension"], params["tiled"]
-        gather = functools.partial(gather, dim=dim, is_tiled=is_tiled)
-        return mlir.lower_fun(gather, multiple_results=False)(context, operand)
 
     def lower_product(context: Any, *operands: Any, **params: Any) -> Any:
         from jax._src.lax.lax import _dot_general_lower
@@ -259,7 +249,7 @@ def _lower(
             return mlir.lower_fun(multiply, multiple_results=False)(context, *operands)
         return _dot_general_lower(context, *operands, **params, platform="cpu")
 
-    rules: Any = ((jax.lax.all_gather_p, lower_gather),) if replace_gather else ()
+    rules: Any = _make_collective_rules(replace) if replace else ()
     is_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
     if is_cpu and HAS_SLOW_ROW_PRODUCTS:
         rules += ((jax.lax.dot_general_p, lower_product),)
@@ -267,6 +257,31 @@ def _lower(
         return traced.lower()
     parameters = mlir.LoweringParameters(override_lowering_rules=rules)
     return traced.lower(_private_parameters=parameters)
+
+
+def _make_collective_rules(replace: ReplaceCollective) -> tuple[Any, ...]:
+    """Returns lowering rules for all-gathers and reduce-scatters that ask `replace`."""
+    from jax._src.interpreters import mlir
+    from jax._src.lax import parallel
+
+    def lower(
+        kind: str, dim: str, own: Any, context: Any, x: Any, **params: Any
+    ) -> Any:
+        [aval] = context.avals_in
+        names = tuple(jax.tree.leaves(params["axis_name"]))
+        compute = replace(kind, aval.size * aval.dtype.itemsize, names)
+        if compute is None or params["axis_index_groups"] is not None:
+            return own(context, x, **params)
+        compute = functools.partial(compute, dim=params[dim], is_tiled=params["tiled"])
+        return mlir.lower_fun(compute, multiple_results=False)(context, x)
+
+    own_scatter = functools.partial(parallel._reduce_scatter_lowering, jax.lax.add_p)
+    gather = "all-gather", "all_gather_dimension", parallel._all_gather_lowering
+    scatter = "reduce-scatter", "scatter_dimension", own_scatter
+    return (
+        (parallel.all_gather_p, functools.partial(lower, *gather)),
+        (parallel.reduce_scatter_p, functools.partial(lower, *scatter)),
+    )
 
 
 def is_traced_for_cpu() -> bool:

@@ -6,7 +6,11 @@ from typing import NamedTuple
 from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.plan import MeshAxis, Message, Plan
-from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
+from diamond.compiler.plan.transports import (
+    FRAME_RATIO,
+    estimate_mean_seconds,
+    is_scattered_directly,
+)
 
 # gloo and TCP run on one thread of the host, like the start of a step, so that is the
 # unit of their processor time. `benchmarks/prediction/host_time.py` measured it for
@@ -49,7 +53,12 @@ def estimate_host_time(
     for message, rate in rates if axis.size > 1 else ():
         num_bytes = message.wire_bytes(axis.size)
         copying = start * num_bytes / _BYTES_PER_START
-        seconds += rate * (start * _STARTS[message.kind] + copying)
+        kind = message.kind
+        if kind == "reduce-scatter" and is_scattered_directly(
+            message.operand_bytes, axis
+        ):
+            kind = "all-to-all"
+        seconds += rate * (start * _STARTS[kind] + copying)
         beside_link += rate * min(copying, 8 * num_bytes / axis.bandwidth)
     return HostTime(seconds, beside_link)
 

@@ -21,7 +21,7 @@ from jax.extend import core
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, inline_marked_calls
-from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
+from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.step.state import add_dims, drop_dims
@@ -203,7 +203,7 @@ class Turns:
     def compile(self, turn: Turn) -> jax.stages.Compiled:
         """Returns the executable of a turn, compiling it on first use."""
         if turn.key not in self._executables:
-            self._executables[turn.key] = compile_with_direct_gathers(
+            self._executables[turn.key] = compile_with_direct_collectives(
                 self.trace(turn), self._mesh, self._axes
             )
         return self._executables[turn.key]

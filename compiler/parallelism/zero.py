@@ -10,9 +10,10 @@ state.
 
 A parameter is sharded along its largest dim divisible by N (the first, on ties). If
 there is none, the parameter is replicated and its gradient all-reduced. Stage 1
-accumulates full gradients over microbatches, while stages 2 and 3 accumulate shards. A
-layer's small parameters of one dtype are sent together as a bucket. Frozen parameters
-are sharded at stage 3 only, in separate buckets, and their gradients are never sent.
+accumulates full gradients over microbatches, while stages 2 and 3 accumulate shards.
+Small parameters of one dtype are sent together as a bucket: at stage 3 those of a
+layer, and otherwise those of many layers. Frozen parameters are sharded at stage 3
+only, in separate buckets, and their gradients are never sent.
 
 With `compression` (see `zero_compressed.py`), each device splits its gradient by owner
 and encodes the pieces, optionally with error feedback. The owner decodes the pieces
@@ -50,7 +51,7 @@ toward training trillion parameter models", arXiv 1910.02054, 2019; G. Wang et a
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -79,6 +80,9 @@ from diamond.dsl.legality.layers import get_layer_name
 # message, and flattening it changes its tiling, which XLA's TPU compiler needs minutes
 # for. The buckets of a codec are not affected.
 MAX_PACKED_VALUES = 2**18
+# A bucket is sent in parts of at most this many values, which bounds the memory for its
+# packed copy.
+MAX_MESSAGE_VALUES = 2**22
 
 
 @dataclass(frozen=True)
@@ -90,7 +94,8 @@ class ZeroGroup(DeviceGroup):
     Attributes:
         stage: ZeRO stage, 1, 2 or 3.
         dims: Sharded dim of each parameter, or None if the parameter is replicated.
-        buckets: Leaf indices of the sharded parameters, one tuple per collective.
+        buckets: Leaf indices of the sharded parameters, in groups that may share a
+            collective.
         unreduced: Those of replicated parameters whose gradients the caller sums.
     """
 
@@ -110,14 +115,14 @@ class ZeroGroup(DeviceGroup):
         return tuple(dim for dim in dims if dim is not None)
 
     def select(self, indices: Sequence[int]) -> "ZeroGroup":
-        """Returns the group for a tree of the given leaves, which are whole buckets."""
+        """Returns the group for a tree of only the given leaves."""
         positions = {index: position for position, index in enumerate(indices)}
-        buckets = [bucket for bucket in self.buckets if bucket[0] in positions]
+        buckets = ([positions[i] for i in b if i in positions] for b in self.buckets)
         return replace(
             self,
             unreduced=tuple(positions[i] for i in self.unreduced if i in positions),
             dims=tuple(self.dims[index] for index in indices),
-            buckets=tuple(tuple(positions[i] for i in bucket) for bucket in buckets),
+            buckets=tuple(map(tuple, filter(None, buckets))),
         )
 
     def select_shards(self, params: Tree) -> Tree:
@@ -183,9 +188,7 @@ class ZeroGroup(DeviceGroup):
         """Applies `collective(leaves, dims)` per bucket. Other leaves pass through."""
         leaves, treedef = jax.tree.flatten(params)
         for bucket in self.buckets:
-            packed = [i for i in bucket if leaves[i].size <= MAX_PACKED_VALUES]
-            alone = [[i] for i in bucket if i not in packed]
-            for part in filter(None, [packed, *alone]):
+            for part in _split_bucket({i: leaves[i].size for i in bucket}):
                 results = collective([leaves[i] for i in part], self.get_dims(part))
                 for i, leaf in zip(part, results, strict=True):
                     leaves[i] = leaf
@@ -235,24 +238,48 @@ def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup:
         tensors: Parameter specs in leaf order, as returned by `shard_tensors`.
     """
     assert isinstance(axis.strategy, vocabulary.Zero)
-    dims: list[int | None] = []
-    buckets: dict[tuple[str, str, bool], list[int]] = {}
-    for index, tensor in enumerate(tensors):
-        dim = next((d for d, axes in enumerate(tensor.cuts) if axis.name in axes), None)
-        dims.append(dim)
-        if dim is not None:
-            # Latency dominates small messages, so a layer is sent in one. Parameters
-            # without a gradient get a separate bucket, which needs no reduce-scatter.
-            key = get_layer_name(tensor.path), tensor.dtype, tensor.needs_gradient
-            buckets.setdefault(key, []).append(index)
+    dims = [
+        next((d for d, axes in enumerate(tensor.cuts) if axis.name in axes), None)
+        for tensor in tensors
+    ]
+    sharded = [index for index, dim in enumerate(dims) if dim is not None]
     return ZeroGroup(
         axis=axis.name,
         size=axis.size,
         scope=SCOPE + name_strategy_scope(axis),
         stage=axis.strategy.stage,
         dims=tuple(dims),
-        buckets=tuple(map(tuple, buckets.values())),
+        # Stage 3 gathers each layer only when a pass needs it.
+        buckets=fill_buckets(tensors, sharded, by_layer=axis.strategy.stage == 3),
     )
+
+
+def fill_buckets(
+    tensors: Sequence[TensorSpec], indices: Iterable[int], *, by_layer: bool
+) -> tuple[tuple[int, ...], ...]:
+    """Groups the leaves that may share a message, as latency dominates small ones."""
+    buckets: dict[tuple[str, str, bool], list[int]] = {}
+    for index in indices:
+        tensor = tensors[index]
+        layer = get_layer_name(tensor.path) if by_layer else ""
+        # Parameters without a gradient stay apart, as they need no reduce-scatter.
+        key = layer, tensor.dtype, tensor.needs_gradient
+        buckets.setdefault(key, []).append(index)
+    return tuple(map(tuple, buckets.values()))
+
+
+def _split_bucket(sizes: Mapping[int, int]) -> list[list[int]]:
+    """Returns the leaves of each message, given the number of values in each leaf."""
+    packed: list[list[int]] = []
+    room = 0
+    for index, size in sizes.items():
+        if size <= MAX_PACKED_VALUES:
+            if not packed or size > room:
+                packed.append([])
+                room = MAX_MESSAGE_VALUES
+            packed[-1].append(index)
+            room -= size
+    return packed + [[i] for i, size in sizes.items() if size > MAX_PACKED_VALUES]
 
 
 def stack_shards(x: jax.Array, dim: int, num_shards: int) -> jax.Array:

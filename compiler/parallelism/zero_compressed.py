@@ -37,7 +37,12 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 )
 from diamond.compiler.exchange.registry import make_codec
 from diamond.compiler.exchange.wire import Wire, mesh_wire
-from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group, stack_shards
+from diamond.compiler.parallelism.zero import (
+    ZeroGroup,
+    fill_buckets,
+    make_zero_group,
+    stack_shards,
+)
 from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
 from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.dsl import vocabulary
@@ -214,21 +219,21 @@ def make_compressed_reduce_scatter(
     shards = [to_local_tensor(tensor, axis_sizes) for tensor in tensors]
     uncompressed = _select_uncompressed(shards, zero, codec, excluded)
 
-    # Split each ZeRO bucket into a compressed and an uncompressed part.
-    buckets, uncompressed_buckets = [], []
-    for bucket in zero.buckets:
-        uncompressed_indices = tuple(index for index in bucket if index in uncompressed)
-        if uncompressed_indices:
-            uncompressed_buckets.append(uncompressed_indices)
+    # The codec has a bucket for each layer at every stage. Checkpoints hold a residual
+    # for each bucket, in this order.
+    sharded = [index for index, dim in enumerate(zero.dims) if dim is not None]
+    buckets = []
+    for bucket in fill_buckets(tensors, sharded, by_layer=True):
         indices = tuple(index for index in bucket if index not in uncompressed)
         if indices:
             shapes = tuple(shards[index].shape for index in indices)
             layout = make_bucket(shapes, block=codec.block)
             buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
+    rest = (tuple(i for i in bucket if i in uncompressed) for bucket in zero.buckets)
     replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
         state_key=name_strategy_scope(axis),
-        zero=replace(zero, buckets=tuple(uncompressed_buckets)),
+        zero=replace(zero, buckets=tuple(filter(None, rest))),
         codec=codec,
         wire=mesh_wire(axis.name, axis.size, replica_axes, seed=seed),
         buckets=tuple(buckets),

@@ -28,8 +28,9 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.dsl.vocabulary.registry import term_name
 
 SCOPE = "diamond:"
-# Marks an all-to-all that stands for an all-gather: see `exchange/direct_gather.py`.
-DIRECT_GATHER = "direct_gather"
+# These mark an all-to-all that stands for an all-gather or for a reduce-scatter: see
+# `exchange/direct_collectives.py`.
+DIRECT_GATHER, DIRECT_SCATTER = "direct_gather", "direct_scatter"
 StepFn = TypeVar("StepFn", bound=Callable[..., Any])
 _BRANCH_PREFIX = "turns:"
 _STAGES_PREFIX = "stages:"

@@ -29,9 +29,9 @@ _SEGMENT_BYTES = 2**20
 # The share of T that is lost if the directions take turns. They do not in every round,
 # and an all-gather sends in two halves. These were fitted on 2 to 4 hosts.
 _TURN_SHARES = {"all-to-all": 0.75, "all-gather": 0.38, "collective-permute": 0.75}
-# A reduce-scatter among more than two halves its operand step by step, and then sends
-# each result to its owner. It took this multiple of T.
-_HALVING_RATIO = 2.1
+# From this many bits a second, taking turns loses less time than gloo's own
+# reduce-scatter spends on the processor.
+_FAST_LINK = 2e9
 # The largest operand that is gathered directly over an unknown link. With four hosts,
 # the ring wins above about 1.4 times the bytes that the link carries in one latency.
 _SMALL_BYTES = 4096
@@ -53,6 +53,24 @@ def is_gathered_directly(operand_bytes: int, axis: MeshAxis) -> bool:
     seconds = FRAME_RATIO * (size - 1) * operand_bytes * 8 / axis.bandwidth
     ring_seconds = _pass_around_ring(seconds, 2 * (size - 1), latency)
     return _take_turns(seconds, _TURN_SHARES["all-to-all"], latency) < ring_seconds
+
+
+def is_scattered_directly(operand_bytes: int, axis: MeshAxis) -> bool:
+    """Whether a reduce-scatter is sent as an all-to-all, and not by gloo's own means.
+
+    Only between two members on a slow link is gloo's own faster, because its two
+    directions do not take turns.
+
+    Example:
+        >>> slow = [MeshAxis("host", size, bandwidth=10e6) for size in (2, 4)]
+        >>> [is_scattered_directly(200_000, axis) for axis in slow]
+        [False, True]
+    """
+    if axis.size == 1 or not operand_bytes:
+        return False
+    if axis.size > 2 or not axis.bandwidth or axis.bandwidth >= _FAST_LINK:
+        return True
+    return FRAME_RATIO * operand_bytes / 2 * 8 / axis.bandwidth <= (axis.latency or 0)
 
 
 def estimate_message_seconds(
@@ -79,8 +97,8 @@ def estimate_message_seconds(
         num_segments = (size - 1) * max(2, chunk_segments)
         return 2 * _pass_around_ring(seconds / 2, num_segments, latency)
     if message.kind == "reduce-scatter":
-        ratio = _HALVING_RATIO if size > 2 else 1.0
-        return ratio * seconds + 2 * latency * math.log2(size)
+        is_direct = is_scattered_directly(message.operand_bytes, axis)
+        return _take_turns(seconds, _TURN_SHARES["all-to-all"] * is_direct, latency)
     if message.kind == "all-gather" and size > 2:
         if is_gathered_directly(message.operand_bytes, axis):
             return _take_turns(seconds, _TURN_SHARES["all-to-all"], latency)

@@ -16,7 +16,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_options
-from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
+from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.parallelism.rows import ROUTES, make_routes_shape
@@ -295,7 +295,7 @@ class Executables:
         return self._compiled_steps[due]
 
     def _compile(self, traced: jax.stages.Traced, mesh: Mesh) -> jax.stages.Compiled:
-        return compile_with_direct_gathers(traced, mesh, self._context.plan.axes)
+        return compile_with_direct_collectives(traced, mesh, self._context.plan.axes)
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
         """Traces a step on abstract arguments, without lowering it."""

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from diamond.compiler.plan import Message, Pairs
 from diamond.compiler.plan.scopes import (
     DIRECT_GATHER,
+    DIRECT_SCATTER,
     parse_branch_fractions,
     parse_innermost_scope,
 )
@@ -278,12 +279,14 @@ def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | Non
         Message(match["kind"], dtype, elements, pairs=pairs)  # type: ignore[arg-type]
         for dtype, elements in _infer_operands(match, group_size)
     )
-    if match["kind"] == "all-to-all" and f"/{DIRECT_GATHER}/" in line:
-        # Each member gets a copy of the operand, so an all-gather sends the same bytes.
-        elements = sum(message.elements for message in messages)
-        messages = (
-            Message("all-gather", messages[0].dtype, -(-elements // group_size)),
-        )
+    if match["kind"] == "all-to-all":
+        dtype, elements = messages[0].dtype, sum(m.elements for m in messages)
+        if f"/{DIRECT_GATHER}/" in line:
+            # Each member gets a copy of the operand, as it does from an all-gather.
+            messages = (Message("all-gather", dtype, -(-elements // group_size)),)
+        elif f"/{DIRECT_SCATTER}/" in line:
+            # Each member gets the others' terms of its shard, which it then adds up.
+            messages = (Message("reduce-scatter", dtype, elements),)
     scope = parse_innermost_scope(line)
     return Collective(scope, axis_names, messages, line.strip(), anomalies=anomalies)
 

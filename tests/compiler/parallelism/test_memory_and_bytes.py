@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.compiler.parallelism.zero import MAX_PACKED_VALUES, _split_bucket
 from diamond.compiler.plan import StrategyTraffic
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Tensor, Transformer, Zero
@@ -70,16 +71,26 @@ def test_stage_3_gathers_again_what_the_gradient_needs() -> None:
     assert _sent(flow, "all-gather") == gathered // 4
 
 
+def _count_messages(stage: int) -> tuple[int, int]:
+    plan = cut_program(cut_scheme(("host", 4, Zero(stage)), precision="fp32")).plan
+    [flow] = plan.traffic
+    kinds = [message.kind for message in flow.messages]
+    return kinds.count("reduce-scatter"), kinds.count("all-gather")
+
+
+def test_stage_1_sends_all_layers_in_one_message() -> None:
+    assert _count_messages(1) == (1, 1)
+
+
 @pytest.mark.slow
-def test_a_layer_crosses_in_one_message() -> None:
-    for stage in (1, 3):
-        plan = cut_program(cut_scheme(("host", 4, Zero(stage)), precision="fp32")).plan
-        [flow] = plan.traffic
-        kinds = [message.kind for message in flow.messages]
-        # The embedding, a block, the norm and the head.
-        layers = MODEL.layers + 3
-        assert kinds.count("reduce-scatter") == layers
-        assert kinds.count("all-gather") == (2 * layers - 1 if stage == 3 else layers)
+def test_at_stage_3_a_layer_crosses_in_one_message() -> None:
+    layers = MODEL.layers + 3  # The embedding, the blocks, the norm and the head.
+    assert _count_messages(3) == (layers, 2 * layers - 1)
+
+
+def test_a_message_is_bounded_and_a_large_array_travels_alone() -> None:
+    sizes = dict.fromkeys(range(20), MAX_PACKED_VALUES) | {3: MAX_PACKED_VALUES + 1}
+    assert _split_bucket(sizes) == [[0, 1, 2, *range(4, 17)], [17, 18, 19], [3]]
 
 
 def test_a_block_of_tensor_parallel_layers_sums_twice_each_way() -> None:

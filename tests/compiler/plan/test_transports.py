@@ -27,7 +27,7 @@ RATE = 800 * 1547 / 1448
         (Message("all-to-all", "u8", 40), 4, 0.3 + 1),
         (Message("all-to-all", "u8", 400), 4, 3 + 0.75 * 2.5 + 1),
         (Message("reduce-scatter", "u8", 400), 2, 2 + 1),
-        (Message("reduce-scatter", "u8", 400), 4, 2.1 * 3 + 2),
+        (Message("reduce-scatter", "u8", 400), 4, 3 + 0.75 * 2.5 + 1),
         (Message("collective-permute", "u8", 400, pairs=RING), 4, 4 + 1),
         (Message("collective-permute", "u8", 400, pairs=SWAP), 4, 4 + 0.75 * 3.5 + 1),
         (Message("all-reduce", "u8", 400), 1, 0),
