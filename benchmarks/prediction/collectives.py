@@ -21,6 +21,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from benchmarks import network
 from benchmarks.frontier.diamond_steps import join_hosts
 from benchmarks.frontier.paces import shape_links
+from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
 from diamond.runtime.processes import Peers
@@ -103,7 +104,9 @@ def _print_times(axis: MeshAxis, sent_bytes: float) -> None:
             NamedSharding(mesh, spec), values
         )
         mapped = jax.shard_map(collective, mesh=mesh, in_specs=spec, out_specs=spec)
-        run = functools.partial(jax.jit(mapped), operand)
+        traced = jax.jit(mapped).trace(operand)
+        compiled = compile_with_direct_collectives(traced, mesh, [axis])
+        run = functools.partial(compiled, operand)
         time_once(run, peers, 0.0)
         together, late = (
             statistics.median(time_once(run, peers, delay) for _ in range(REPEATS))
