@@ -37,7 +37,12 @@ def make_permutation(seed: int, epoch: int, size: int) -> Integers:
         >>> sorted(make_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
-    order = np.argsort(draw_bits(seed, epoch, size), kind="stable")
+    # The result is the stable argsort of `bits`. It is found faster by a plain sort,
+    # with each index in place of the lowest bits, which leaves few values out of order.
+    bits, mask = draw_bits(seed, epoch, size), np.uint64(2 ** size.bit_length() - 1)
+    keys = np.sort(bits & ~mask | np.arange(size, dtype=np.uint64))
+    order = (keys & mask).astype(np.int64)
+    order = order[np.argsort(bits[order], kind="stable")]
     # Callers cache and share the result, so it must not be modified.
     order.flags.writeable = False
     return order

@@ -114,6 +114,27 @@ class ColumnType(NamedTuple):
         return pc.if_else(is_missing, pa.scalar(None, column.type), column)
 
 
+def parse_plain_numbers(column: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Parses a column whose values are all missing or numbers such as `-1.5e3`.
+
+    The result is that of `ColumnType("numbers", "point")`, or None for other columns.
+
+    Example:
+        >>> parse_plain_numbers(pa.chunked_array([["1.5", " NA"]])).to_pylist()
+        [1.5, None]
+    """
+    # The first rows rule out most other columns, and show whether any need stripping.
+    with contextlib.suppress(pa.ArrowInvalid):
+        column[:100].cast(pa.float64())
+        if not pc.any(pc.is_nan(numbers := column.cast(pa.float64()))).as_py():
+            return numbers
+    with contextlib.suppress(pa.ArrowInvalid):
+        strip = ColumnType("numbers").strip
+        strip(column[:100]).cast(pa.float64())
+        return strip(column).cast(pa.float64())
+    return None
+
+
 def is_text(dtype: pa.DataType) -> bool:
     """Returns whether an Arrow type holds strings."""
     if pa.types.is_dictionary(dtype):

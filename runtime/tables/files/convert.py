@@ -6,6 +6,7 @@ boundaries and converted to Arrow once, in parallel:
     .diamond/                    cache directory
       3f2a8c61b0d9e574/          hash of the file's path, size and mtime
         0-16777201-9c1e.arrow    records in this byte range, read in one dialect
+        0-16777201-9c1e.numbers  their columns of plain numbers (`parts.py`)
         51d0a7c2e4b8f063.json    the dialect and the parts, written last
 
 A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
@@ -15,7 +16,6 @@ interrupted conversion can be resumed.
 
 import collections
 import contextlib
-import io
 import json
 import os
 from codecs import BOM_UTF8
@@ -46,8 +46,8 @@ from diamond.runtime.tables.files.formats import (
     ArrowReader,
     BlockReader,
     InMemoryReader,
-    read_libsvm_width,
 )
+from diamond.runtime.tables.files.parts import PartReader, write_part
 from diamond.runtime.tables.files.text import (
     Parser,
     Part,
@@ -60,11 +60,6 @@ from diamond.runtime.tables.files.text import (
 MAX_UNCACHED_BYTES = 64 * 2**20
 # Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
-# An Arrow file consists of record batches, each of which training reads as one block. A
-# batch has at most `ROWS_PER_BLOCK` rows, and fewer if its libsvm vectors would
-# otherwise have more than `VALUES_PER_BLOCK` values once they are made dense.
-ROWS_PER_BLOCK = 2**16
-VALUES_PER_BLOCK = 2**23
 MAX_INDEX_BYTES = 64 * 2**20
 
 
@@ -108,12 +103,12 @@ def open_text(
                 text = files.read_regular(parts_dir, index, MAX_INDEX_BYTES)
                 fields, names = parse_json(text)
                 parts = [parts_dir / Path(name).name for name in names]
-                return Dialect(*fields), [ArrowReader(part) for part in parts]
+                return Dialect(*fields), [PartReader(part) for part in parts]
             dialect = _detect(path, parse, hints)
             parts = _convert_parts(path, parse, dialect, parts_dir, log)
             text = json.dumps([dialect, [part.name for part in parts]]).encode()
             files.write_atomic(parts_dir, index, text)
-            return dialect, [ArrowReader(part) for part in parts]
+            return dialect, [PartReader(part) for part in parts]
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
@@ -143,15 +138,16 @@ def _convert_parts(
         f"converting {path.stat().st_size / 1e6:,.0f} MB of {path.name} to Arrow "
         "(first run only)"
     )
+    files.remove_partials(parts_dir)
     parts: list[Path] = []
     num_threads = os.cpu_count() or 1
     pending: collections.deque[Future[None]] = collections.deque()
     key = make_cache_key(repr((dialect, parse.__name__)).encode())
 
-    def write_part(records: Part, part: Path) -> None:
+    def convert_part(records: Part, part: Path) -> None:
         table = parse_part(parse, records)
         if table.num_columns:
-            files.write_atomic(parts_dir, part.name, _serialize_table(table))
+            write_part(part, table, is_csv=parse is parse_csv)
 
     chunks = read_text(path, dialect.encoding)
     with ThreadPoolExecutor(num_threads) as pool:
@@ -162,19 +158,8 @@ def _convert_parts(
                 # memory at once.
                 if len(pending) > num_threads:
                     pending.popleft().result()
-                pending.append(pool.submit(write_part, records, parts[-1]))
+                pending.append(pool.submit(convert_part, records, parts[-1]))
         # Asking for the results raises any error of the remaining threads.
         for future in pending:
             future.result()
     return [part for part in parts if part.exists()]
-
-
-def _serialize_table(table: pa.Table) -> bytes:
-    """Serializes a table as an Arrow IPC file with bounded record batches."""
-    # Sparse libsvm vectors are densified when read, so wide ones need smaller blocks.
-    width = max(read_libsvm_width(table.schema), 1)
-    num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // width))
-    data = io.BytesIO()
-    with pa.ipc.new_file(data, table.schema) as writer:
-        writer.write_table(table.combine_chunks(), max_chunksize=num_rows)
-    return data.getvalue()

@@ -9,6 +9,7 @@ fits only one form. If the other columns do not settle it either, the user gets 
 instead of a guess.
 """
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -58,7 +59,14 @@ def examine_column(
     misfits: dict[str, tuple[RowBlock, int, str]] = {}
 
     def examine(block: RowBlock) -> Evidence:
+        # Plain numbers fit the decimal point. They can say something about the comma
+        # only while that form is still possible, and if one of them has a point.
+        is_plain = kind == "numbers" and block.file.has_numbers(name)
+        if is_plain and "comma" in misfits:
+            return Evidence({})
         texts, own = block.read_column(name), {}
+        if is_plain and not may_contain(texts, b"."):
+            return Evidence({})
         parsed: list[pa.ChunkedArray] = []
         for form in FORMS[kind]:
             is_same = kind == "numbers" and parsed and not may_contain(texts, b".,")
@@ -82,8 +90,9 @@ def examine_column(
 
     ambiguous = None
     with_text = [block for block in blocks if is_text(block.file.find_type(name))]
-    apply = map_in_threads if len(with_text) > 1 else map
-    for found in apply(examine, with_text):
+    # The first block usually rules out a form, which the others then need not try.
+    rest = map_in_threads(examine, with_text[1:])
+    for found in itertools.chain(map(examine, with_text[:1]), rest):
         misfits |= found.misfits | misfits
         ambiguous = ambiguous or found.ambiguous
     return Evidence(misfits, ambiguous)

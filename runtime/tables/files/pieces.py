@@ -42,7 +42,7 @@ def iter_pieces(
         if isinstance(file.reader, ParquetReader):
             tables = file.reader.iter_pieces(block.position, stored, size)
         else:
-            whole = file.reader.read(block.position, stored)
+            whole = file.read_block(block.position, file.find_stored(columns))
             tables = (whole.slice(i, size) for i in range(0, len(whole), size))
         for table in tables:
             own = file._replace(

@@ -34,6 +34,7 @@ from diamond.runtime.tables.files.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.tables.files.dialect import COMPRESSIONS, Dialect, Hints, find_line
 from diamond.runtime.tables.files.follow_up import FollowUp
 from diamond.runtime.tables.files.formats import BlockReader, ParquetReader, open_arrow
+from diamond.runtime.tables.files.parts import PartReader
 from diamond.runtime.tables.files.text import (
     Parser,
     parse_csv,
@@ -154,6 +155,22 @@ class TableFile(NamedTuple):
         names = {n: self.aliases.get(n, n) for n in columns if n not in self.constants}
         return {n: own for n, own in names.items() if schema.get_field_index(own) >= 0}
 
+    def has_numbers(self, name: str) -> bool:
+        """Returns whether a column's text is known to be plain numbers (`parts.py`)."""
+        if name in self.described or name in self.constants:
+            return False
+        own = self.aliases.get(name, name)
+        return isinstance(self.reader, PartReader) and self.reader.has_numbers(own)
+
+    def read_block(self, position: int, stored: Mapping[str, str]) -> pa.Table:
+        """Reads the result of `find_stored`, with numbers that the cache has parsed."""
+        plain = ColumnType("numbers", "point")
+        names = (name for name in stored if self.types.get(name) == plain)
+        parsed = [stored[name] for name in names if self.has_numbers(name)]
+        if parsed and isinstance(self.reader, PartReader):
+            return self.reader.read_parsed(position, list(stored.values()), parsed)
+        return self.reader.read(position, list(stored.values()))
+
     def find_type(self, name: str, *, in_file: bool = False) -> pa.DataType:
         """Returns the type of a column before any text is parsed.
 
@@ -207,10 +224,10 @@ class RowBlock(NamedTuple):
         Raises:
             DataError: If the file is unreadable or has changed since it was opened.
         """
-        path, reader, constants, opened_stat, *_ = self.file
+        path, _, constants, opened_stat, *_ = self.file
         stored = self.file.find_stored(columns)
         with as_data_error(f"{path} cannot be read", READ_ERRORS):
-            table = reader.read(self.position, list(stored.values()))
+            table = self.file.read_block(self.position, stored)
             # A run notices changed data by a checksum of each block. That is taken at
             # the block's first read, and so misses a change between the opening of the
             # file and that read. The file's size and mtime reveal such a change. They

@@ -7,6 +7,7 @@ as text, because `reading.py` decides a column's type for all files together.
 
 import codecs
 import contextlib
+import functools
 import io
 import json
 import re
@@ -22,6 +23,7 @@ import pyarrow.json
 
 from diamond.dsl.diagnostics.wording import format_count, shorten
 from diamond.runtime.failures import DataError
+from diamond.runtime.tables.files.cells import may_contain
 from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, repeat
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
@@ -54,7 +56,10 @@ Parser = Callable[[Part], pa.Table]
 def count_lines(data: bytes) -> int:
     """Counts line ends, whether they are those of Unix, Windows or old Macs."""
     num_returns = data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0
-    return data.count(b"\n") + num_returns
+    # NumPy counts four times as fast as `bytes.count`.
+    return (
+        int(np.count_nonzero(np.frombuffer(data, np.uint8) == ord("\n"))) + num_returns
+    )
 
 
 def split_records(
@@ -68,7 +73,7 @@ def split_records(
     buffer, start, line, limit = bytearray(), 0, dialect.first_line, part_bytes
 
     def cut(size: int) -> Part:
-        data = bytes(buffer[0 if start else dialect.start : size])
+        data = bytes(memoryview(buffer)[0 if start else dialect.start : size])
         return Part(path, dialect, data.removeprefix(codecs.BOM_UTF8), line)
 
     for chunk in chunks:
@@ -77,9 +82,10 @@ def split_records(
             part = cut(limit)
             if end := _find_last_record_end(part):
                 size = limit - len(part.data) + end
-                yield range(start, start + size), cut(size)
+                part = part._replace(data=part.data[:end])
+                yield range(start, start + size), part
                 del buffer[:size]
-                line += count_lines(part.data[:end])
+                line += count_lines(part.data)
                 start, limit = start + size, part_bytes
             elif limit < MAX_ROW_BYTES:
                 limit += part_bytes
@@ -93,6 +99,23 @@ def split_records(
 
 def _has_quotes(part: Part) -> bool:
     return part.dialect.quotes != "none" and b'"' in part.data
+
+
+def _has_plain_quotes(part: Part, end: int) -> bool:
+    """Returns whether up to offset `end`, each pair of quotes encloses a whole value.
+
+    That is how programs write, and is much faster to check than `_match_text`.
+    """
+    if part.dialect.quotes == "backslash":
+        return False
+    data = np.frombuffer(part.data, np.uint8, end)
+    quotes = np.flatnonzero(data == ord('"'))
+    # A quotation mark within a value is doubled, so it ends one pair and opens another.
+    is_border = np.zeros(256, bool)
+    is_border[list(f'{part.dialect.separator}\r\n"'.encode())] = True
+    # At either end of the data, the index is clipped to the quotation mark itself.
+    outside = data.take(np.append(quotes[::2] - 1, quotes[1::2] + 1), mode="clip")
+    return len(quotes) % 2 == 0 and bool(is_border[outside].all())
 
 
 def _match_text(dialect: Dialect, stops: str = "") -> str:
@@ -110,8 +133,9 @@ def _match_text(dialect: Dialect, stops: str = "") -> str:
 def _find_last_record_end(part: Part) -> int:
     """Returns the offset after the last complete record, or 0 if there is none."""
     newline = "\n" if b"\n" in part.data else "\r"
-    if not _has_quotes(part):
-        return part.data.rfind(newline.encode()) + 1
+    end = part.data.rfind(newline.encode()) + 1
+    if not _has_quotes(part) or _has_plain_quotes(part, end):
+        return end
     records = repeat(_match_text(part.dialect, newline) + newline)
     match = re.match(records.encode(), part.data)
     assert match is not None
@@ -126,11 +150,12 @@ def parse_csv(part: Part) -> pa.Table:
             totals at the end.
     """
     dialect, data = part.dialect, part.data
-    if not dialect.columns or not data.strip():
+    if not dialect.columns or not data or data.isspace():
         return pa.table({})
     separator = dialect.separator.encode()
     if _has_quotes(part):
-        match = re.match(_match_text(dialect).encode(), data)
+        is_plain = _has_plain_quotes(part, len(data))
+        match = None if is_plain else re.match(_match_text(dialect).encode(), data)
         if match and match.end() < len(data):
             problem = "a quote does not close, or the file is truncated"
             raise part.make_error(match.end(), f"{problem}: {QUOTE_ADVICE}")
@@ -161,6 +186,7 @@ def parse_csv(part: Part) -> pa.Table:
             ),
             pyarrow.csv.ConvertOptions(
                 column_types=dict.fromkeys(names, pa.string()),
+                check_utf8=not data.isascii(),
                 null_values=["NA"],
                 strings_can_be_null=dialect.has_bare_na,
                 quoted_strings_can_be_null=False,
@@ -184,25 +210,25 @@ def parse_csv(part: Part) -> pa.Table:
     # belongs to the file's n-th text, even after an empty one.
     if dialect.separator == UNSPLIT:
         return table.rename_columns(list(dialect.columns))
-    table = _drop_rows(table, [""] * len(names))
     # A file that was concatenated from several repeats the header, which is not a row.
-    if dialect.header and len(names) > 1:
-        table = _drop_rows(table, dialect.columns)
+    header = [dialect.columns] if dialect.header and len(names) > 1 else []
+    table = _drop_rows(table, [[""] * len(names), *header])
     if _has_quotes(part):
         _check_swallowed_rows(part, table)
     check_totals(part, table)
     return table.rename_columns(list(dialect.columns))
 
 
-def _drop_rows(table: pa.Table, cells: Sequence[str]) -> pa.Table:
-    """Removes the rows that consist of `cells`."""
-    matches = pa.scalar(True)
-    for column, cell in zip(table.columns, cells, strict=True):
-        is_equal = pc.equal(pc.utf8_trim_whitespace(column), cell).fill_null(False)
-        matches = pc.and_(matches, is_equal)
-        if not pc.any(matches).as_py():
+def _drop_rows(table: pa.Table, rows: Sequence[Sequence[str]]) -> pa.Table:
+    """Removes the rows that have the cells of one of `rows`."""
+    matches = [pa.scalar(True)] * len(rows)
+    for column, *cells in zip(table.columns, *rows, strict=True):
+        column = pc.utf8_trim_whitespace(column)
+        are_equal = (pc.equal(column, cell).fill_null(False) for cell in cells)
+        matches = list(map(pc.and_, matches, are_equal))
+        if not any(pc.any(each).as_py() for each in matches):
             return table
-    return table.filter(pc.invert(matches))
+    return table.filter(pc.invert(functools.reduce(pc.or_, matches)))
 
 
 def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
@@ -217,9 +243,9 @@ def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
     """
     separator, width = part.dialect.separator, table.num_columns
     for index, column in enumerate(table.columns):
-        breaks = pc.count_substring(column, "\n")
-        if not pc.any(pc.greater(breaks, 0)).as_py():
+        if not may_contain(column, b"\n"):
             continue
+        breaks = pc.count_substring(column, "\n")
         separators = pc.count_substring(column, separator)
         fits = pc.equal(separators, pc.multiply(breaks, width - 1))
         for row in table.filter(pc.and_(fits, pc.greater(breaks, 0))).to_pylist():

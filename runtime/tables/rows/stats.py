@@ -220,9 +220,18 @@ def _scan_block(
         total_weight = float(weights.sum(dtype=np.float64))
         if for_sums and numbers.size:
             shares = is_finite * weights[:, None]
-    counts = shares.sum(axis=0).astype(np.float64)
-    numbers = np.where(is_finite, numbers, 0)
-    means = (shares * numbers).sum(axis=0) / np.where(counts, counts, 1)
+    # Most blocks have neither gaps nor weights, and then need far fewer passes.
+    is_whole = shares is is_finite and is_finite.all()
+    if is_whole:
+        counts = np.full(numbers.shape[1], len(numbers), np.float64)
+    else:
+        counts = shares.sum(axis=0).astype(np.float64)
+        numbers = np.where(is_finite, numbers, 0)
+
+    def add_up(values: NDArray[Any]) -> Any:
+        return (values if is_whole else shares * values).sum(axis=0)
+
+    means = add_up(numbers) / np.where(counts, counts, 1)
     # The computed mean of a constant column may be off by a rounding error. The
     # column's standard deviation would then be tiny and not 0, and scaling would
     # enlarge that error into what looks like a real input to a regression. Such a
@@ -233,9 +242,9 @@ def _scan_block(
         means = np.where(lowest == highest, lowest, means)
     # The squares are taken about the block's mean, since E[x^2] - E[x]^2 suffers from
     # cancellation.
-    sum_squares = (shares * (numbers - means) ** 2).sum(axis=0)
+    sum_squares = add_up((numbers - means) ** 2)
     categories = [
-        {} if limit == HASHED else _count_values(block, name, "text", limit, is_train)
+        {} if limit == HASHED else _count_values(block, name, "text", limit, None)
         for name in layout.categories
     ]
     target_counts: dict[Any, int] = {}
@@ -303,15 +312,19 @@ def read_weights(block: RowBlock, name: str) -> Floats:
 
 
 def _count_values(
-    block: RowBlock, name: str, kind: ColumnKind, limit: int, is_train: Mask
+    block: RowBlock, name: str, kind: ColumnKind, limit: int, is_train: Mask | None
 ) -> dict[Any, int]:
-    """Counts the training rows of each value, with 0 if all its rows are held out."""
+    """Counts the training rows of each value, with 0 if all its rows are held out.
+
+    Without `is_train`, the values are only listed, and each gets 0.
+    """
     with block.wrap_errors(name):
         column = block.read_column(name)
         column = read_strings(column) if kind == "text" else column
         counts = dict.fromkeys(pc.unique(column).drop_null().to_pylist(), 0)
         _check_cardinality(name, len(counts), limit)
-        for pair in pc.value_counts(column.filter(pa.array(is_train)).drop_null()):
+        counted = column[:0] if is_train is None else column.filter(pa.array(is_train))
+        for pair in pc.value_counts(counted.drop_null()):
             counts[pair["values"].as_py()] = pair["counts"].as_py()
     if kind == "numbers":
         return {float(value): count for value, count in counts.items()}

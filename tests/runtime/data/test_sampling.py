@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from diamond.runtime.data import sampling
 from diamond.runtime.data.sampling import (
     draw_bits,
     make_permutation,
@@ -51,3 +52,12 @@ def test_a_split_parts_all_places(size: int, held_out: float) -> None:
     least = 1 if held_out and size > 1 else 0
     most = max(size - 1, 0)
     assert len(holding) == min(max(round(size * held_out), least), most)
+
+
+@pytest.mark.parametrize("num_bits", [3, 12, 64])
+def test_a_permutation_is_the_stable_order_of_its_random_bits(monkeypatch, num_bits):
+    # Few bits make ties, and values that differ only where the indices are put.
+    bits = sampling.draw_bits(0, 0, 1000) >> np.uint64(64 - num_bits)
+    monkeypatch.setattr(sampling, "draw_bits", lambda *_: bits)
+    expected = np.argsort(bits, kind="stable")
+    np.testing.assert_array_equal(sampling.make_permutation(0, 0, 1000), expected)

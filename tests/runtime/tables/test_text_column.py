@@ -33,7 +33,7 @@ from diamond.runtime.data.paths import load_cached
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.tables import open as opening
-from diamond.runtime.tables.files import convert, source
+from diamond.runtime.tables.files import parts, source
 from diamond.runtime.tables.rows import text_column
 from tests.helpers import imported
 
@@ -135,7 +135,7 @@ def test_a_head_with_few_tokens_does_not_hide_the_rest():
 def test_long_texts_are_streamed_from_any_step(tmp_path, encode, monkeypatch):
     monkeypatch.setattr(opening, "MAX_IN_MEMORY_BYTES", 100_000)
     monkeypatch.setattr(source, "MAX_UNCACHED_BYTES", 0)
-    monkeypatch.setattr(convert, "ROWS_PER_BLOCK", 4)
+    monkeypatch.setattr(parts, "ROWS_PER_BLOCK", 4)
     monkeypatch.setattr(text_column, "MAX_UNCACHED_ROWS", 0)
     term, logs = replace(TERM, held_out=0.25), ([], [])
     data, again = (

@@ -1,0 +1,73 @@
+"""Writes and reads one cached part of a large text file.
+
+A part of a CSV file holds every column as text, since only the whole table and the
+scheme decide how a column is read. But most columns are plain numbers, and parsing them
+at every read would take longer than all the rest. Those columns are therefore parsed
+once, and kept as float64 in a second Arrow file beside the part. That file is optional:
+without it, the text gives the same numbers.
+"""
+
+import contextlib
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import pyarrow as pa
+
+from diamond.runtime.storage import files
+from diamond.runtime.tables.files.cells import parse_plain_numbers
+from diamond.runtime.tables.files.formats import ArrowReader, read_libsvm_width
+
+NUMBERS_SUFFIX = ".numbers"
+# An Arrow file consists of record batches, each of which training reads as one block. A
+# batch has at most `ROWS_PER_BLOCK` rows, and fewer if its libsvm vectors would
+# otherwise have more than `VALUES_PER_BLOCK` values once they are made dense.
+ROWS_PER_BLOCK = 2**16
+VALUES_PER_BLOCK = 2**23
+
+
+class PartReader(ArrowReader):
+    """A `BlockReader` of a part, which can also give its columns of plain numbers."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._numbers: ArrowReader | None = None
+        with contextlib.suppress(OSError, pa.ArrowException):
+            numbers = ArrowReader(path.with_suffix(NUMBERS_SUFFIX))
+            if numbers.block_sizes == self.block_sizes:
+                self._numbers = numbers
+
+    def has_numbers(self, name: str) -> bool:
+        """Returns whether each value of a column is a plain number, or is missing."""
+        return bool(self._numbers and self._numbers.schema.get_field_index(name) >= 0)
+
+    def read_parsed(
+        self, block_index: int, columns: Sequence[str], parsed: Collection[str]
+    ) -> pa.Table:
+        """Works like `read`, but gives the columns in `parsed` as numbers."""
+        assert self._numbers is not None
+        table = self._numbers.read(block_index, list(parsed))
+        if others := [name for name in columns if name not in parsed]:
+            texts = self.read(block_index, others)
+            names = [*table.column_names, *texts.column_names]
+            return pa.table([*table.columns, *texts.columns], names)
+        return table
+
+
+def write_part(path: Path, table: pa.Table, *, is_csv: bool) -> None:
+    """Writes a part, whose file appears only after that of its numbers."""
+    table = table.combine_chunks()
+    pairs = zip(table.column_names, table.columns, strict=True) if is_csv else ()
+    parsed = [(name, parse_plain_numbers(column)) for name, column in pairs]
+    if numbers := [(name, x) for name, x in parsed if x is not None]:
+        names, columns = map(list, zip(*numbers, strict=True))
+        _write_blocks(path.with_suffix(NUMBERS_SUFFIX), pa.table(columns, names))
+    _write_blocks(path, table)
+
+
+def _write_blocks(path: Path, table: pa.Table) -> None:
+    """Writes a table atomically, as an Arrow IPC file with bounded record batches."""
+    # Sparse libsvm vectors are densified when read, so wide ones need smaller blocks.
+    width = max(read_libsvm_width(table.schema), 1)
+    num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // width))
+    with files.open_atomic(path) as file, pa.ipc.new_file(file, table.schema) as writer:
+        writer.write_table(table, max_chunksize=num_rows)
