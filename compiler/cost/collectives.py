@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from diamond.compiler.cost.compute import find_slowdown
-from diamond.compiler.cost.machine import ENGINES, Engine, Machine
+from diamond.compiler.cost.machine import ENGINES, Engine, Machine, uses_gloo
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.transports import (
     FRAME_RATIO,
@@ -46,7 +46,7 @@ def estimate_host_time(
 ) -> HostTime:
     """Returns the mean for `(message, sends a step)` over an axis, if gloo has them."""
     has_coordinator = ENGINES[engine].has_coordinator and axis == plan.axes[0]
-    if machine.transport != "gloo" or has_coordinator or not axis.bandwidth:
+    if has_coordinator or not (axis.bandwidth and uses_gloo(plan, machine, engine)):
         return HostTime(0.0, 0.0)
     start = machine.step_seconds * find_slowdown(plan, machine)
     seconds = beside_link = 0.0
@@ -75,7 +75,8 @@ def estimate_link_seconds(
     It is 0 if the axis declares no link.
     """
     if not ENGINES[engine].has_coordinator or axis != plan.axes[0]:
-        return estimate_mean_seconds(axis, rates, machine.transport)
+        is_gloo = uses_gloo(plan, machine, engine)
+        return estimate_mean_seconds(axis, rates, "gloo" if is_gloo else "native")
     if not axis.bandwidth or axis.size == 1:
         return 0.0
     seconds = 0.0

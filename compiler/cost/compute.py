@@ -3,7 +3,7 @@
 import math
 import statistics
 
-from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.machine import Machine, crosses_hosts
 from diamond.compiler.plan import Plan, Work
 
 # The next two were fitted on a CPU, to 18 transformers, MLPs and convolutional nets.
@@ -71,9 +71,9 @@ def count_value_bytes(plan: Plan) -> int:
 def find_slowdown(plan: Plan, machine: Machine) -> float:
     """Returns the factor by which devices that share a CPU's cores slow each other.
 
-    A link separates hosts, so the devices along all other axes are taken to share one.
+    A network separates hosts, so the devices along all other axes share one.
     """
     if machine.platform != "cpu":
         return 1.0
-    num_devices = math.prod(axis.size for axis in plan.axes if not axis.bandwidth)
+    num_devices = math.prod(axis.size for axis in plan.axes if not crosses_hosts(axis))
     return max(1.0, num_devices * machine.num_hosts * machine.core_share)

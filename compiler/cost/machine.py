@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.transports import Transport
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import ACCELERATORS, find_peak_flops
@@ -29,6 +30,8 @@ ENGINES = {
     "actors": EngineTraits(has_coordinator=True, needs_twins=False, fails_whole=False),
 }
 
+# A link of so many bits a second is taken to join the devices of one host.
+BUS_BANDWIDTH = 100e9
 # The shares of a data sheet's peaks that are assumed. Neither has been measured.
 PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8
 # An accelerator is assumed to pass over the values ten times for `int8` with feedback.
@@ -74,6 +77,22 @@ class Machine:
     def transport(self) -> Transport:
         """The library that carries the collectives between hosts."""
         return "gloo" if self.platform == "cpu" else "native"
+
+
+def crosses_hosts(axis: MeshAxis) -> bool:
+    """Returns whether an axis declares a link that is a network, and no host's bus."""
+    return bool(axis.bandwidth and axis.bandwidth < BUS_BANDWIDTH)
+
+
+def uses_gloo(plan: Plan, machine: Machine, engine: Engine) -> bool:
+    """Returns whether a step's collectives run between the CPUs of several processes.
+
+    gloo then carries all of them, even those between the devices of one process. A mesh
+    within one process passes its values in memory instead.
+    """
+    axes = plan.axes[1:] if ENGINES[engine].has_coordinator else plan.axes
+    is_spread = any(crosses_hosts(axis) and axis.size > 1 for axis in axes)
+    return machine.transport == "gloo" and is_spread
 
 
 def find_transport(scheme: Scheme) -> Transport:

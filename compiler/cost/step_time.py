@@ -11,7 +11,7 @@ from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
 )
-from diamond.compiler.cost.machine import ENGINES, Engine, Machine
+from diamond.compiler.cost.machine import ENGINES, Engine, Machine, uses_gloo
 from diamond.compiler.cost.overlap import (
     arrives_after_update,
     estimate_twin_seconds,
@@ -63,6 +63,7 @@ def estimate_step_time(
         coding[axis.name] += host.seconds
         exposed[axis.name] = wire[axis.name] - host.beside_link
     overlapped = []
+    has_twins = ENGINES[engine].needs_twins
     for exchange in plan.exchanges:
         rounds_per_step = exchange.num_due(plan.steps) / max(plan.steps, 1)
         name = exchange.agreement.axis
@@ -70,8 +71,9 @@ def estimate_step_time(
             continue
         round_coding = estimate_coding_seconds(plan, exchange, machine)
         is_hidden = is_overlapped(plan, exchange, machine, engine)
-        # A run in one process has no twins, and nothing to hide.
-        if is_hidden and ENGINES[engine].needs_twins and plan.axis(name).bandwidth:
+        # A mesh in one process has no twins, and so hides nothing.
+        is_hidden &= not has_twins or uses_gloo(plan, machine, engine)
+        if is_hidden and has_twins and plan.axis(name).bandwidth:
             twins = estimate_twin_seconds(plan, exchange, machine)
             coding[name] += rounds_per_step * twins
         coding[name] += rounds_per_step * round_coding
@@ -91,7 +93,6 @@ def estimate_step_time(
 
     # What one axis waits for is time in which the means of the outer ones cross.
     update = estimate_update_seconds(plan, machine)
-    has_twins = ENGINES[engine].needs_twins
     for axis in reversed(links):
         step = compute + sum(coding.values()) + sum(exposed.values())
         for exchange, rate, seconds in overlapped:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, join_words
@@ -82,6 +82,12 @@ def search_file(
             note("`hardware` names no `device`, so the plan is for this machine")
         machine = find_machine(replace(scheme, device=scheme.device or MEASURED), note)
         assert machine is not None
+    buses = [link.axis for link in scheme.hardware if link.bandwidth >= BUS_BANDWIDTH]
+    if buses and machine.platform == "cpu":
+        note(
+            f"the CPU devices along {join_words(buses, 'and')} are taken to share a "
+            "process; for hosts, declare a link below 100 Gbit/s"
+        )
     pricer = Pricer(source, overrides, root, machine, goal.engine, note)
     decisions = [_add_cuts(each, scheme, pricer) for each in decisions]
     search = Search(decisions, pricer, goal, note)

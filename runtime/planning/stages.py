@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 
-from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
 from diamond.compiler.islands.stages.cut import StagePart, cut_model, get_bottleneck
 from diamond.compiler.islands.stages.estimates import StageEstimate, estimate_stages
 from diamond.compiler.islands.stages.program import make_stage_scheme
@@ -23,8 +23,6 @@ from diamond.runtime.assembly.stages import find_runnable_stages
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.training.session import Session
 
-# A link of so many bits a second is taken to join the devices of one host.
-BUS_BANDWIDTH = 100e9
 # The last stage is tried with up to so many segments fewer than in the even cut.
 _MAX_RELIEF = 8
 

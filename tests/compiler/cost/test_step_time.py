@@ -230,3 +230,27 @@ def test_a_coordinator_takes_one_trip_for_each_kind():
     gather = (Message("all-gather", "u8", 100), 0.5)
     seconds = estimate_link_seconds(plan, axis, [*sums, gather], GPU, "actors")
     assert seconds == approx(0.5 * (FRAMES * (4 + 4 + 3) + 2 * 1.0))
+
+
+BUS = MeshAxis("chip", 4, bandwidth=400e9, latency=0.0)
+SLOW_START = replace(CPU, step_seconds=0.5)
+
+
+@pytest.mark.parametrize("rule", [words.Synchronous(), words.Local(every=4, delay=3)])
+def test_a_bus_between_cpus_costs_what_no_link_does(rule):
+    linked, free = (
+        estimate_step_time(plan_of(rule, axis=axis), SLOW_START)
+        for axis in (BUS, MeshAxis("chip", 4))
+    )
+    assert (linked.compute, linked.coding) == (free.compute, free.coding)
+    assert linked.exposed == linked.wire
+    assert linked.wire["chip"] == approx(600 * 8 / 400e9 / getattr(rule, "every", 1))
+
+
+@pytest.mark.parametrize(("engine", "uses_gloo"), [("mesh", True), ("actors", False)])
+def test_in_a_mesh_of_several_processes_gloo_carries_the_bus_too(engine, uses_gloo):
+    alone = plan_of(axis=BUS)
+    plans = alone, replace(alone, axes=(HOST, BUS))
+    one = estimate_step_time(plans[0], SLOW_START).coding["chip"]
+    several = estimate_step_time(plans[1], SLOW_START, engine).coding["chip"]
+    assert (several > one) == uses_gloo

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.compiler.cost.machine import look_up_machine
+from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import check_fillable, find_holes
 from diamond.dsl.syntax.source_file import read_source
@@ -169,7 +169,7 @@ def explain(values, text=MLP, machine=A100, goal=None, change=lambda other: othe
 
 
 def test_an_exchange_without_a_codec_is_not_said_to_code():
-    text = MLP.replace("1 Gbit/s, 1 ms", "1000 Tbit/s, 0 s")
+    text = MLP.replace("1 Gbit/s, 1 ms", "50 Gbit/s, 0 s")
     cpu = replace(A100, platform="cpu", step_seconds=0.1)
     reason = explain(("cast", "none"), text, cpu)
     assert reason.startswith("sending over site takes") and "coding" not in reason
@@ -231,3 +231,18 @@ def test_the_timings_that_are_priced(monkeypatch, rule, lists, timings):
     check_fillable(source, overrides)
     search = search_file(source, overrides, Path(), Goal())
     assert {tuple(x.values.values()) for x in search.list_candidates()} == timings
+
+
+@pytest.mark.parametrize(("link", "codec"), [("10", "cast"), ("100", "none")])
+def test_no_codec_is_chosen_between_the_devices_of_one_process(link, codec):
+    text = MLP[: MLP.index("hardware")] + (
+        f"hardware {{ link chip = {link} Gbit/s, 5 us }}\nmesh {{ chip = 2 }}\n"
+        "replicas over chip { compression = auto }"
+    )
+    cpu = Machine("measured", 10**10, 6e10, 5e9, 6e7, step_seconds=2e-3)
+    pricer = Pricer(Source("a", text), (), Path(), cpu, "mesh")
+    candidates = {
+        x: pricer.price({"replicas.chip.compression": x}) for x in ("none", "cast")
+    }
+    run = Search([], pricer, Goal()).get_run
+    assert min(candidates, key=lambda x: run(candidates[x]).seconds) == codec
