@@ -21,6 +21,8 @@ from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh
 
 from diamond.compiler.compat_cache import guard_cache
+from diamond.compiler.convolutions import convolve
+from diamond.compiler.cores import count_cores
 from diamond.compiler.device_grid import arrange_devices
 from diamond.compiler.row_products import find_faster_product
 
@@ -226,6 +228,24 @@ def compile_traced(
     return compiled
 
 
+def compile_on_call(jitted: jax.stages.Wrapped, mesh: Mesh) -> Callable[..., Any]:
+    """Returns a function like `jitted`, whose programs come from `compile_traced`.
+
+    Calling `jitted` itself would lower it without Diamond's rules. Like `jitted`, the
+    function compiles once for each combination of its arguments' types and shardings.
+    """
+    programs: dict[Any, jax.stages.Compiled] = {}
+
+    def call(*arguments: Any) -> Any:
+        leaves, tree = jax.tree.flatten(arguments)
+        key = tree, *((jax.typeof(x), getattr(x, "sharding", None)) for x in leaves)
+        if (program := programs.get(key)) is None:
+            program = programs[key] = compile_traced(jitted.trace(*arguments), mesh)
+        return program(*arguments)
+
+    return call
+
+
 def _lower(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
@@ -234,23 +254,55 @@ def _lower(
     """Lowers with rules of Diamond's own, which leave other programs as they are."""
     from jax._src.interpreters import mlir
 
+    def is_local() -> bool:
+        # Where XLA partitions a program, it might move a rearranged array between
+        # devices, so only what one device computes by itself gets another algorithm.
+        return mesh.size == 1 or get_manual_device_kind() is not None
+
     def lower_product(context: Any, *operands: Any, **params: Any) -> Any:
         from jax._src.lax.lax import _dot_general_lower
 
         multiply = find_faster_product(context.avals_in, params["dimension_numbers"])
-        # Where XLA partitions a program, it might move a transposed array between
-        # devices, so only what one device computes by itself is rewritten.
-        is_local = mesh.size == 1 or get_manual_device_kind() is not None
         # A precision such as `highest` changes nothing on a CPU, but an algorithm that
         # a model names, such as `F64_F64_F64`, would be lost.
         is_plain = isinstance(params["precision"], tuple | None)
         is_fp32 = context.avals_out[0].dtype == np.float32
-        if multiply and is_local and is_plain and is_fp32:
+        if multiply and is_local() and is_plain and is_fp32:
             return mlir.lower_fun(multiply, multiple_results=False)(context, *operands)
         return _dot_general_lower(context, *operands, **params, platform="cpu")
 
+    is_nested = False
+
+    def lower_convolution(context: Any, *operands: Any, **params: Any) -> Any:
+        from jax._src.lax.convolution import _conv_general_dilated_lower as lower_own
+
+        nonlocal is_nested
+        avals = [*context.avals_in, *context.avals_out]
+        is_plain = all(
+            x.size and x.ndim > 2 and jax.dtypes.issubdtype(x.dtype, np.floating)
+            for x in avals
+        )
+        # `convolve` may choose XLA's own convolution, which then arrives here again.
+        if is_nested or not is_plain:
+            return lower_own(
+                context, *operands, **params, expand_complex_convolutions=True
+            )
+        # The processes of a mesh must compile the same program, whatever their cores.
+        num_cores = count_cores() // mesh.size if jax.process_count() == 1 else 2
+        settings = {"num_cores": max(num_cores, 1), "is_local": is_local()}
+        lower = mlir.lower_fun(convolve, multiple_results=False)
+        # The mesh axes over which the operands vary no longer matter, and a loop would
+        # refuse a total that begins as a constant.
+        plain = [jax.core.ShapedArray(x.shape, x.dtype) for x in context.avals_in]
+        is_nested = True
+        result = lower(context.replace(avals_in=plain), *operands, **settings, **params)
+        is_nested = False
+        return result
+
     rules: Any = _make_collective_rules(replace) if replace else ()
     is_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+    if is_cpu:
+        rules += ((jax.lax.conv_general_dilated_p, lower_convolution),)
     if is_cpu and HAS_SLOW_ROW_PRODUCTS:
         rules += ((jax.lax.dot_general_p, lower_product),)
     if not rules:

@@ -40,8 +40,10 @@ ROOMS = {
     ),
     "compiler": (
         "device_grid",
+        "cores",
         "row_products",
         "compat_cache",
+        "convolutions",
         "compat",
         "compat_processes",
         "collector",

@@ -27,7 +27,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat import get_compiler_options, run_jaxpr
+from diamond.compiler.compat import compile_on_call, run_jaxpr
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.axis_analysis import (
     COLLECTIVE_KINDS,
@@ -298,8 +298,8 @@ class SplitJaxpr:
         mapped = jax.shard_map(
             run, mesh=self._mesh, in_specs=ins, out_specs=outs, check_vma=False
         )
-        options = get_compiler_options(self._mesh)
-        return jax.jit(mapped, donate_argnums=donate_argnums, compiler_options=options)
+        jitted = jax.jit(mapped, donate_argnums=donate_argnums)
+        return compile_on_call(jitted, self._mesh)
 
 
 def is_abstract(args: Tree) -> bool:

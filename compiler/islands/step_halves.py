@@ -21,8 +21,8 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import (
+    compile_on_call,
     dce_jaxpr,
-    get_compiler_options,
     promise_manual_devices,
 )
 from diamond.compiler.exchange.contract import Tree
@@ -183,7 +183,7 @@ class StepHalves:
         if context.partition is not None:
             compute = make_partitioned_gradient(context, context.partition, exchanges)
 
-            @jax.jit(compiler_options=get_compiler_options(context.mesh))
+            @jax.jit
             def gradient_fn(arrays: StateArrays, batch: Batch, rank: int) -> Tree:
                 if arrays.variables is not None:  # The mesh does not know the rank.
                     size = len(next(iter(batch.values())))
@@ -194,10 +194,12 @@ class StepHalves:
                 metrics, gradients = mask((metrics, gradients))
                 return metrics, context.frozen.drop_gradients(gradients), variables
 
+            compiled_fn = compile_on_call(gradient_fn, context.mesh)
+
             def run(args: Tree, rank: int, communicate: CommunicateFn | None) -> Tree:
                 if is_abstract(args):
                     return jax.eval_shape(gradient_fn, *args, rank)
-                return gradient_fn(*args, rank)
+                return compiled_fn(*args, rank)
 
             return run
 

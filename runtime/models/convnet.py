@@ -16,10 +16,7 @@ from diamond.runtime.models import layers
 
 
 class Conv(nnx.Module):
-    """A zero-padded 2D convolution, computed as a matrix product of patches (im2col).
-
-    `lax.conv` is avoided because vmapping it over per-replica weights yields a grouped
-    convolution, whose gradient is 2 to 4 times slower on CPU.
+    """A zero-padded 2D convolution.
 
     Args:
         in_channels: Number of input channels.
@@ -50,20 +47,14 @@ class Conv(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[batch, h, w, in]` to `[batch, h/stride, w/stride, out]`."""
-        _, height, width, _ = x.shape
-        padding = self.kernel_size // 2
-        padded = jnp.pad(x, ((0, 0), (padding, padding), (padding, padding), (0, 0)))
-        patches = [
-            padded[:, i : i + height : self.stride, j : j + width : self.stride]
-            for i, j in itertools.product(range(self.kernel_size), repeat=2)
-        ]
-        # The last dim is ordered (row, column, channel), like the flattened kernel.
-        stacked = jnp.concatenate(patches, axis=-1)
-        flat = stacked.reshape(-1, stacked.shape[-1])
-        product = flat @ self.kernel[...].reshape(flat.shape[1], -1)
-        if self.bias is not None:
-            product = layers.add_in_fp32(product, self.bias[...])
-        return product.reshape(*stacked.shape[:3], -1)
+        y = jax.lax.conv_general_dilated(
+            x,
+            self.kernel[...],
+            window_strides=(self.stride,) * 2,
+            padding=[(self.kernel_size // 2,) * 2] * 2,
+            dimension_numbers=("NHWC", "HWIO", "NHWC"),
+        )
+        return y if self.bias is None else layers.add_in_fp32(y, self.bias[...])
 
 
 class ConvNetModule(nnx.Module):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import jax
 
+from diamond.compiler.cores import count_cores
 from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
@@ -21,7 +22,6 @@ from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.planning.probes import measure_machine
 from diamond.runtime.storage import files
-from diamond.runtime.system.background import count_cores
 
 # Raise this when the probes or the formulas change the meaning of a speed.
 _VERSION = 1

@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.cores import count_cores
 from diamond.compiler.cost.compute import count_memory_bytes
 from diamond.compiler.cost.machine import CODING_BYTES, Machine
 from diamond.compiler.exchange.compression.int8 import int8
@@ -26,7 +27,6 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.devices import JAX_GPU_SHARE, read_gpu_share
-from diamond.runtime.system.background import count_cores
 
 # Runs a program once, and returns when its results are there.
 Probe = Callable[[], Any]

@@ -25,9 +25,9 @@ import stat
 import warnings
 from pathlib import Path
 
+from diamond.compiler.cores import count_cores
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import files
-from diamond.runtime.system.background import count_cores
 from diamond.runtime.system.native_log import drop_lines
 from diamond.runtime.system.notes import NoteFn, as_warning
 

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from threadpoolctl import ThreadpoolController  # type: ignore[import-untyped]
 
+from diamond.compiler.cores import count_cores
 from diamond.runtime.data import Batch, DataError, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, ROLES, concat_batches
 from diamond.runtime.data.sampling import count_sampled_rows
-from diamond.runtime.system.background import count_cores
 from diamond.runtime.tasks.sums_contract import StudyRows
 
 # Data in memory is cut into blocks of this many chunks.

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.compat import compile_traced, get_compiler_options
+from diamond.compiler.compat import compile_on_call, get_compiler_options
 from diamond.compiler.islands.collectives import Contribution, loop_back
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr, StartedCall
@@ -102,6 +102,7 @@ class StageProgram:
         island: Initializes and describes the stage's state.
         passes: The uncompiled passes.
         forward: `StagePasses.forward`, compiled.
+        backward: Likewise. It donates the sums.
         measure: Likewise.
     """
 
@@ -125,17 +126,11 @@ class StageProgram:
         passes = self.passes = StagePasses(context, task, hosted, part)
         jit = partial(jax.jit, compiler_options=get_compiler_options(context.mesh))
         self.make_sums = jit(passes.make_sums)
-        self.forward, self.measure = jit(passes.forward), jit(passes.measure)
-        self._backward: jax.stages.Compiled | None = None
+        self.measure = jit(passes.measure)
+        self.forward = compile_on_call(jax.jit(passes.forward), context.mesh)
+        backward = jax.jit(passes.backward, donate_argnums=0)
+        self.backward = compile_on_call(backward, context.mesh)
         self._split: dict[Any, SplitJaxpr] = {}
-
-    def backward(self, sums: Sums, *arguments: Any) -> Any:
-        """Runs `StagePasses.backward`, which donates the sums."""
-        if self._backward is None:
-            jitted = jax.jit(self.passes.backward, donate_argnums=0)
-            traced = jitted.trace(sums, *arguments)
-            self._backward = compile_traced(traced, self._context.mesh)
-        return self._backward(sums, *arguments)
 
     def begin_step(
         self, state: State, batch: Any, rank: int, communicate: CommunicateFn

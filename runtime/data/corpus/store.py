@@ -31,6 +31,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from diamond.compiler.cores import count_cores
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.data import paths as cache
 from diamond.runtime.data.corpus import stale
@@ -47,7 +48,6 @@ from diamond.runtime.data.readers.records import get_suffix
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.system.background import (
-    count_cores,
     map_in_background,
     repeat_in_background,
 )

@@ -10,6 +10,7 @@ from flax import nnx
 from jax.sharding import Mesh, PartitionSpec
 
 import diamond
+from diamond.compiler import compat
 from diamond.compiler.islands.axis_analysis import inline_calls
 from diamond.compiler.islands.split_jaxpr import SplitJaxpr
 from diamond.compiler.step import replica_gradient
@@ -87,3 +88,15 @@ def test_a_collective_in_a_loop_is_refused_by_the_name_of_the_loop():
 
     with pytest.raises(ValueError, match="unsupported inside `scan`"):
         split(loop, jnp.ones(2))
+
+
+def test_an_island_s_products_are_lowered_as_those_of_a_mesh(monkeypatch):
+    seen = []
+    monkeypatch.setattr(compat, "HAS_SLOW_ROW_PRODUCTS", True)
+    monkeypatch.setattr(compat, "find_faster_product", lambda *args: seen.append(args))
+    x = np.eye(2, dtype=np.float32)
+    run = split(lambda x: x.T @ x, x)
+    for scale in (1, 3):
+        np.testing.assert_array_equal(run([scale * x], 0, None), scale**2 * x)
+    # The second call compiled nothing.
+    assert len(seen) == 1

@@ -99,9 +99,9 @@ def test_a_convolution_is_a_convolution() -> None:
     module = f.merge(params)
     conv = module.stages[0]
     x = jax.random.normal(jax.random.key(0), (3, 8, 8, 1))
-    expected = jax.lax.conv_general_dilated(
-        x, conv.kernel[...], (1, 1), "SAME", dimension_numbers=("NHWC", "HWIO", "NHWC")
-    )
+    padded = np.pad(x, [(0, 0), (1, 1), (1, 1), (0, 0)])
+    patches = np.lib.stride_tricks.sliding_window_view(padded, (3, 3), (1, 2))
+    expected = np.einsum("nhwcij,ijco->nhwo", patches, conv.kernel[...])
     np.testing.assert_allclose(conv(x), expected + conv.bias[...], atol=1e-5)
 
 

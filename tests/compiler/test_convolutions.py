@@ -1,0 +1,237 @@
+"""A CPU's algorithms for convolutions give XLA's results, and are chosen by shape."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax import lax
+from jax.sharding import NamedSharding, PartitionSpec
+
+from diamond.compiler import compat
+from diamond.compiler.convolutions import choice, patches, winograd
+
+FLAX, TORCH = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
+
+
+def make_layer(strides=(1, 1), padding="SAME", dims=FLAX, **settings):
+    return partial(
+        lax.conv_general_dilated,
+        window_strides=strides,
+        padding=padding,
+        dimension_numbers=dims,
+        **settings,
+    )
+
+
+def differentiate(layer):
+    """Returns a function that gives a layer's output and both gradients."""
+
+    def run(x, kernel):
+        y, pull_back = jax.vjp(layer, x, kernel)
+        return y, *pull_back(jnp.cos(lax.iota(y.dtype, y.size)).reshape(y.shape))
+
+    return run
+
+
+def draw(*shapes, dtype="float64"):
+    random = np.random.default_rng(0)
+    return [jnp.asarray(random.standard_normal(shape), dtype) for shape in shapes]
+
+
+def make_mesh(size=1):
+    return compat.make_mesh((size,), ("chip",), jax.devices()[:size])
+
+
+def assert_as_by_xla(function, arguments, tolerance=1e-12):
+    jitted = jax.jit(function)
+    results = compat.compile_on_call(jitted, make_mesh())(*arguments)
+    for got, expected in zip(results, jitted(*arguments), strict=True):
+        assert (got.shape, got.dtype) == (expected.shape, expected.dtype)
+        got, expected = np.asarray(got, float), np.asarray(expected, float)
+        assert abs(got - expected).max() <= tolerance * abs(expected).max()
+
+
+@pytest.fixture
+def small_chunks(monkeypatch):
+    """Makes small arrays take the loops and the algorithms of large ones."""
+    monkeypatch.setattr(compat, "count_cores", lambda: 1)
+    monkeypatch.setattr(patches, "CHUNK_PATCHES", 16)
+    monkeypatch.setattr(winograd, "_CHUNK_TILES", 12)
+    monkeypatch.setattr(choice, "MIN_WINOGRAD_WORK", 0)
+
+
+@pytest.fixture
+def chosen(monkeypatch):
+    """Lists the algorithms as they are chosen."""
+    names = []
+
+    def record(module, name):
+        function = getattr(module, name)
+
+        def call(*arguments):
+            names.append(f"{module.__name__.rpartition('.')[2]}.{name}")
+            return function(*arguments)
+
+        monkeypatch.setattr(module, name, call)
+
+    for module in (patches, winograd):
+        record(module, "convolve")
+        record(module, "compute_kernel_gradient")
+    record(patches, "convolve_transposed")
+    return names
+
+
+LAYERS = {
+    "strided": (make_layer((2, 2)), (3, 7, 6, 2), (3, 3, 2, 5)),
+    "plain": (make_layer(), (1, 7, 7, 2), (3, 3, 2, 3)),
+    "one tap": (make_layer((2, 2)), (2, 6, 5, 3), (1, 1, 3, 4)),
+    "uneven": (
+        make_layer((3, 1), [(2, -1), (0, 5)], rhs_dilation=(1, 2)),
+        (2, 9, 6, 2),
+        (2, 3, 2, 3),
+    ),
+    "transposed": (
+        make_layer((1, 1), [(1, 4), (0, 2)], lhs_dilation=(2, 3), rhs_dilation=(2, 1)),
+        (2, 4, 3, 2),
+        (3, 4, 2, 3),
+    ),
+    "spread and strided": (
+        make_layer((2, 1), [(1, 1)] * 2, lhs_dilation=(3, 2)),
+        (2, 4, 3, 2),
+        (3, 2, 2, 3),
+    ),
+    "large kernel": (make_layer(dims=TORCH), (2, 3, 3, 10), (12, 10, 3, 2)),
+    "large and strided": (make_layer((2, 2), dims=TORCH), (2, 4, 3, 5), (12, 5, 3, 3)),
+    "groups": (make_layer((2, 1), feature_group_count=3), (2, 5, 4, 6), (3, 2, 2, 9)),
+    "depthwise": (
+        make_layer((2, 1), feature_group_count=4),
+        (2, 6, 5, 4),
+        (3, 3, 1, 4),
+    ),
+    "multiplier": (make_layer(feature_group_count=2), (2, 4, 4, 2), (3, 3, 1, 6)),
+    "batch groups": (
+        make_layer((2, 2), batch_group_count=2),
+        (4, 7, 6, 3),
+        (2, 3, 3, 4),
+    ),
+    "channels first": (make_layer(dims=None), (2, 3, 5, 4), (4, 3, 3, 3)),
+    "examples last": (
+        make_layer((3, 2), "VALID", ("CHWN", "HWOI", "HWCN")),
+        (2, 8, 9, 3),
+        (3, 2, 4, 2),
+    ),
+    "one dim": (make_layer((2,), dims=("NWC", "WIO", "NWC")), (1, 74, 2), (60, 2, 3)),
+    "three dims": (make_layer((1, 2, 1), dims=None), (2, 2, 3, 4, 3), (3, 2, 2, 3, 2)),
+}
+
+
+def mark_slow(names, fast):
+    return [pytest.param(n, marks=() if n in fast else pytest.mark.slow) for n in names]
+
+
+@pytest.mark.parametrize("name", mark_slow(LAYERS, ["strided", "large kernel"]))
+def test_a_layer_and_its_gradients_are_xla_s(name, small_chunks):
+    layer, *shapes = LAYERS[name]
+    with jax.enable_x64():
+        assert_as_by_xla(differentiate(layer), draw(*shapes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["strided", "large kernel", "groups", "depthwise"])
+@pytest.mark.parametrize("dims", [(0, None), (None, 0), (0, 0)])
+def test_so_they_are_for_each_example_or_each_member(name, dims, small_chunks):
+    layer, *shapes = LAYERS[name]
+    shapes = [
+        s if dim is None else (3, *s) for s, dim in zip(shapes, dims, strict=True)
+    ]
+    with jax.enable_x64():
+        assert_as_by_xla(jax.vmap(differentiate(layer), dims), draw(*shapes))
+
+
+@pytest.mark.slow
+def test_so_are_second_derivatives(small_chunks):
+    layer, *shapes = LAYERS["strided"]
+
+    def penalize(x, kernel):
+        return sum(jnp.sum(each**2) for each in differentiate(layer)(x, kernel))
+
+    with jax.enable_x64():
+        assert_as_by_xla(jax.grad(penalize, (0, 1)), draw(*shapes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("dtype", "tolerance"), [("float32", 1e-5), ("bfloat16", 1e-2)]
+)
+@pytest.mark.parametrize("dims", [FLAX, TORCH])
+def test_winograd_s_rounding_is_small(dtype, tolerance, dims, small_chunks, chosen):
+    kernel = (3, 3, 16, 17) if dims == FLAX else (17, 16, 3, 3)
+    arguments = draw((7, 7, 10, 16), kernel, dtype=dtype)
+    assert_as_by_xla(differentiate(make_layer(dims=dims)), arguments, tolerance)
+    assert {name.partition(".")[0] for name in chosen} == {"winograd"}
+
+
+@pytest.mark.parametrize(
+    "padding",
+    [((1, 1), (0, 3)), pytest.param(((-1, 2), (2, 2)), marks=pytest.mark.slow)],
+)
+def test_winograd_s_formula_is_exact(padding, small_chunks):
+    window = patches.Window((3, 3), (1, 1), padding, (1, 1), (1, 1))
+
+    @jax.jit
+    def compute_errors(x, kernel):
+        y, pull_back = jax.vjp(partial(make_layer(padding=padding), x), kernel)
+        gradient = winograd.compute_kernel_gradient(x, y, window, 1)
+        return winograd.convolve(x, kernel, window, 1) - y, gradient - pull_back(y)[0]
+
+    with jax.enable_x64():
+        errors = compute_errors(*draw((5, 7, 5, 2), (3, 3, 2, 3)))
+    assert max(abs(np.asarray(each)).max() for each in errors) < 1e-11
+
+
+WINOGRAD = {"winograd.convolve", "winograd.compute_kernel_gradient"}
+GRADIENT = {"patches.compute_kernel_gradient"}
+
+
+@pytest.mark.parametrize(
+    ("layer", "pixels", "dtype", "expected"),
+    [
+        (make_layer(), 32, "float32", WINOGRAD),
+        (make_layer(), 4, "float32", GRADIENT),
+        (make_layer(precision="highest"), 32, "float32", GRADIENT),
+        (make_layer(), 32, "float64", GRADIENT | {"patches.convolve"}),
+        (make_layer((2, 2)), 32, "float32", GRADIENT | {"patches.convolve_transposed"}),
+    ],
+)
+def test_the_shape_and_the_type_choose(layer, pixels, dtype, expected, chosen):
+    shapes = (8, pixels, pixels, 32), (3, 3, 32, 32)
+    with jax.enable_x64():
+        arguments = [jax.ShapeDtypeStruct(shape, dtype) for shape in shapes]
+        traced = jax.jit(differentiate(layer)).trace(*arguments)
+        # Other programs, and those for accelerators, keep all three convolutions.
+        assert traced.lower().as_text().count("stablehlo.convolution") >= 3
+        assert not chosen
+        compat._lower(traced, make_mesh(), None)
+    assert set(chosen) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_examples_stay_on_their_devices(is_manual, small_chunks, chosen):
+    mesh, split = make_mesh(2), PartitionSpec("chip")
+
+    def compute_gradient(x, kernel):
+        return jax.grad(lambda k: jnp.sum(make_layer((2, 2))(x, k) ** 2))(kernel)
+
+    function = whole = compute_gradient
+    if is_manual:
+        specs = {"in_specs": (split, PartitionSpec()), "out_specs": PartitionSpec()}
+        function = jax.shard_map(whole, mesh=mesh, **specs)
+    x, kernel = draw((4, 8, 8, 2), (3, 3, 2, 3), dtype="float32")
+    sharded = jax.device_put(x, NamedSharding(mesh, split))
+    compiled = compat.compile_traced(jax.jit(function).trace(sharded, kernel), mesh)
+    assert bool(chosen) == is_manual
+    assert "all-gather" not in compiled.as_text()
+    np.testing.assert_allclose(compiled(sharded, kernel), whole(x, kernel), atol=1e-3)
