@@ -22,6 +22,7 @@ from flax import nnx
 from jax.typing import DTypeLike
 from numpy.typing import NDArray
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.fused_attention import attend_on_device
 from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
@@ -30,6 +31,10 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 from diamond.runtime.models.layers import Dense, Dims, RmsNorm
+
+# Smaller blocks of queries save less than their further operations cost. Four blocks
+# skip 3/8 of the scores, and more would skip little more but take longer to compile.
+MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS = 128, 4
 
 
 class Attention(nnx.Module):
@@ -188,26 +193,46 @@ def _attend_whole(
     document_ids: jax.Array | None,
     window: int | None,
 ) -> jax.Array:
-    """Like `causal_attention`, with all scores in memory at once."""
+    """Like `causal_attention`, with all scores in memory at once.
+
+    A CPU cuts the queries into blocks, and computes a block's scores only for the keys
+    that are neither in its future nor outside its window.
+    """
     _, num_tokens, _, head_dim = q.shape
     # Move heads before tokens once, so all products and gradients share one layout.
     q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(head_dim), k, v))
     if q.shape[1] != k.shape[1]:  # A group dim of size 1 would only slow XLA down.
         q = split_heads(q, num_kv_heads=k.shape[1], dim=1)
-    scores = fp32_einsum("bh...qd,bhkd->bh...qk", q, k)
-    is_visible: Any = np.tril(np.ones((num_tokens, num_tokens), bool))
+    is_past = np.tril(np.ones((num_tokens, num_tokens), bool))
     if window is not None:
-        is_visible &= ~np.tril(is_visible, -window)
-    if document_ids is not None:
-        same_document = document_ids[:, :, None] == document_ids[:, None, :]
-        # Broadcast over the head dim and, if present, the group dim.
-        is_visible &= jnp.expand_dims(same_document, tuple(range(1, scores.ndim - 2)))
-    scores = jnp.where(is_visible, scores, -jnp.inf)
-    max_score = jax.lax.stop_gradient(jnp.max(scores, axis=-1, keepdims=True))
-    weights = jnp.exp(scores - max_score)
-    output = fp32_einsum("bh...qk,bhkd->bh...qd", weights.astype(v.dtype), v)
-    # Normalize after the product: there are usually fewer outputs than weights.
-    output = (output / jnp.sum(weights, axis=-1, keepdims=True)).astype(v.dtype)
+        is_past &= ~np.tril(is_past, -window)
+
+    def attend(q: jax.Array, queries: slice, keys: slice) -> jax.Array:
+        scores = fp32_einsum("bh...qd,bhkd->bh...qk", q, k[:, :, keys])
+        is_visible: Any = is_past[queries, keys]
+        if document_ids is not None:
+            is_same = document_ids[:, queries, None] == document_ids[:, None, keys]
+            # Broadcast over the head dim and, if present, the group dim.
+            is_visible &= jnp.expand_dims(is_same, tuple(range(1, scores.ndim - 2)))
+        scores = jnp.where(is_visible, scores, -jnp.inf)
+        max_score = jax.lax.stop_gradient(jnp.max(scores, axis=-1, keepdims=True))
+        weights = jnp.exp(scores - max_score)
+        values = v[:, :, keys]
+        output = fp32_einsum("bh...qk,bhkd->bh...qd", weights.astype(v.dtype), values)
+        # Normalize after the product: there are usually fewer outputs than weights.
+        return (output / jnp.sum(weights, axis=-1, keepdims=True)).astype(v.dtype)
+
+    num_blocks = min(num_tokens // MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS)
+    if num_blocks > 1 and is_traced_for_cpu():
+        outputs, start = [], 0
+        for block in jnp.array_split(q, num_blocks, axis=-2):
+            end = start + block.shape[-2]
+            first_key = max(start + 1 - (window or num_tokens), 0)
+            outputs.append(attend(block, slice(start, end), slice(first_key, end)))
+            start = end
+        output = jnp.concatenate(outputs, axis=-2)
+    else:
+        output = attend(q, slice(None), slice(None))
     return jnp.swapaxes(output.reshape(len(q), -1, num_tokens, head_dim), 1, 2)
 
 

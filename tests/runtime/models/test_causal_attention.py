@@ -4,10 +4,13 @@ import functools
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.program.estimation.model_flops import count_model_flops
+from diamond.runtime.models import attention
 from tests.compiler.step.test_partitioned_strategies import train
 from tests.helpers.lengths import blocks_of
 from tests.helpers.modules import VOCAB, WIDTH, Attention
@@ -44,3 +47,33 @@ def test_keys_of_another_shape_are_refused(shape):
     q, k = (jax.ShapeDtypeStruct(x, jnp.float32) for x in ((2, 5, 4, 8), shape))
     with pytest.raises(ValueError, match="examples, tokens, heads"):
         jax.eval_shape(diamond.causal_attention, q, k, k)
+
+
+@pytest.mark.parametrize(
+    ("kv_heads", "window", "has_documents"),
+    [
+        (2, 4, True),
+        pytest.param(4, None, False, marks=pytest.mark.slow),
+        pytest.param(4, 1, False, marks=pytest.mark.slow),
+    ],
+)
+def test_blocks_of_queries_skip_scores_and_change_nothing(
+    kv_heads, window, has_documents, monkeypatch
+):
+    ids = np.array([[0] * 3 + [1] * 8, [0] * 7 + [1] * 4]) if has_documents else None
+    shapes = [(2, 11, heads, 4) for heads in (4, kv_heads, kv_heads)]
+    arrays = [np.random.default_rng(i).normal(size=s) for i, s in enumerate(shapes)]
+
+    def run(min_queries):
+        def compute_loss(arrays, batch):
+            return jnp.sin(diamond.causal_attention(*arrays, ids, window)).sum()
+
+        monkeypatch.setattr(attention, "MIN_BLOCK_QUERIES", min_queries)
+        flops = count_model_flops(compute_loss, arrays, {}, [True] * 3)
+        return flops, jax.jit(jax.value_and_grad(compute_loss))(arrays, {})
+
+    with jax.enable_x64():
+        (all_flops, expected), (flops, results) = run(11), run(5)
+    assert flops < 0.8 * all_flops
+    for got, value in zip(*map(jax.tree.leaves, (results, expected)), strict=True):
+        np.testing.assert_allclose(got, value, atol=1e-13)
