@@ -90,7 +90,7 @@ def cache_cotangents(
         return jnp.zeros((num_shards * len(x), *x.shape[1:]), x.dtype)
 
     def forward(variables: Variables, microbatch: Batch) -> tuple[Variables, Any]:
-        with _record_gathers(gather_zeros) as outputs:
+        with _record_gathers(gather_zeros, num_shards) as outputs:
             _, (_, variables) = loss(variables, microbatch)
         return variables, outputs
 
@@ -105,7 +105,7 @@ def cache_cotangents(
     ) -> LossWithAux:
         # The loss gathers in the same order on every trace, so replay by position.
         cached = iter((gathered | differentiable).values())
-        with override_gather(lambda _: next(cached)):
+        with override_gather(lambda _: next(cached), num_shards):
             return loss(variables, batch)
 
     differentiable = {i: x for i, x in gathered.items() if are_differentiable[i]}
@@ -120,7 +120,9 @@ def cache_cotangents(
     return gathered, {**batch, **cotangents}
 
 
-def make_cached_loss(loss: Loss, gathered: Outputs) -> Loss:
+def make_cached_loss(
+    loss: Loss, gathered: Outputs, num_microbatches: int, axes: Sequence[str]
+) -> Loss:
     """Returns the loss for pass 3, which backpropagates the cached cotangents."""
 
     def cached_loss(
@@ -129,7 +131,11 @@ def make_cached_loss(loss: Loss, gathered: Outputs) -> Loss:
         examples = dict(batch)
         cotangents = [examples.pop(f"{_COTANGENT}.{i}", None) for i in gathered]
         cached = zip(gathered.values(), cotangents, strict=True)
-        with override_gather(lambda output: _replace_output(output, *next(cached))):
+
+        def replace(output: jax.Array) -> jax.Array:
+            return _replace_output(output, *next(cached))
+
+        with override_gather(replace, num_microbatches, axes):
             return loss(params, variables, examples)
 
     return cached_loss
@@ -137,7 +143,7 @@ def make_cached_loss(loss: Loss, gathered: Outputs) -> Loss:
 
 @contextlib.contextmanager
 def _record_gathers(
-    gather: Callable[[jax.Array], jax.Array],
+    gather: Callable[[jax.Array], jax.Array], count: int = 1
 ) -> Iterator[list[jax.Array]]:
     """Like `override_gather`, but also yields the list of the arrays passed to it."""
     outputs: list[jax.Array] = []
@@ -146,7 +152,7 @@ def _record_gathers(
         outputs.append(x)
         return gather(x)
 
-    with override_gather(record):
+    with override_gather(record, count):
         yield outputs
 
 

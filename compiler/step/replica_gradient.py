@@ -202,7 +202,7 @@ class ShardedModel:
         # The loss calls `gather_batch` to compare examples, e.g. a contrastive loss.
         axes = [axis.name for axis in find_tight_axes(self.axes)]
         if self.num_microbatches == 1:
-            with override_gather(lambda x: gather_over_mesh(x, axes)):
+            with override_gather(lambda x: gather_over_mesh(x, axes), 1, axes):
                 return self._sum_gradients(params, variables, batch)
         # A microbatch is compared with all others, so their outputs are needed first.
         gathered, batch = cache_cotangents(
@@ -215,7 +215,7 @@ class ShardedModel:
         )
         assert self.loss is not None
         model = copy.copy(self)
-        model.loss = make_cached_loss(self.loss, gathered)
+        model.loss = make_cached_loss(self.loss, gathered, self.num_microbatches, axes)
         return model._sum_gradients(params, variables, batch)
 
     def _differentiate_by_rows(

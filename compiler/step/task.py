@@ -8,7 +8,7 @@ compare the examples of a batch.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
@@ -45,6 +45,10 @@ T = TypeVar("T")
 _gather: ContextVar[Callable[[jax.Array], jax.Array]] = ContextVar(
     "gather", default=lambda x: x
 )
+# A gather joins this many microbatches from each device along these mesh axes.
+_gathered_parts: ContextVar[tuple[int, tuple[str, ...]]] = ContextVar(
+    "gathered_parts", default=(1, ())
+)
 # The device groups over which the model that is being evaluated is sharded.
 _measured_axes: ContextVar[ModelAxes] = ContextVar("measured_axes", default=UNSHARDED)
 
@@ -61,7 +65,8 @@ def gather_batch(outputs: T) -> T:
     `tensor` do not support such a loss on your own model.
 
     Args:
-        outputs: A pytree of arrays of shape `[local_batch, ...]`.
+        outputs: A pytree of arrays, or of PyTorch's tensors, of shape
+            `[local_batch, ...]`.
 
     Returns:
         The same pytree with arrays of shape `[global_batch, ...]`.
@@ -76,18 +81,38 @@ def gather_batch(outputs: T) -> T:
         >>> f"{loss(model, {'x': 9 * jnp.eye(2)}):.4f}"
         '0.0000'
     """
-    gathered: T = jax.tree.map(lambda x: _gather.get()(jnp.asarray(x)), outputs)
+
+    def gather(x: Any) -> Any:
+        is_torch = hasattr(x, "__torch_function__")
+        return _gather.get()(x if is_torch else jnp.asarray(x))
+
+    gathered: T = jax.tree.map(gather, outputs)
     return gathered
 
 
 @contextlib.contextmanager
-def override_gather(gather: Callable[[jax.Array], jax.Array]) -> Iterator[None]:
-    """Makes `gather_batch` apply `gather` to each array within this context."""
-    token = _gather.set(gather)
+def override_gather(
+    gather: Callable[[jax.Array], jax.Array], count: int = 1, axes: Sequence[str] = ()
+) -> Iterator[None]:
+    """Makes `gather_batch` apply `gather` to each array within this context.
+
+    `gather` joins `count` parts of the batch from each device along the mesh `axes`.
+    """
+    token, parts_token = _gather.set(gather), _gathered_parts.set((count, tuple(axes)))
     try:
         yield
     finally:
         _gather.reset(token)
+        _gathered_parts.reset(parts_token)
+
+
+def count_gathered_parts() -> int:
+    """Returns by what factor `gather_batch` now lengthens an array.
+
+    PyTorch code is traced before it runs, and its trace needs the gathered shapes.
+    """
+    count, axes = _gathered_parts.get()
+    return count * int(jax.lax.psum(1, axes))
 
 
 @contextlib.contextmanager

@@ -117,7 +117,12 @@ def convert_for_training(
         )
         _warn_of_unadapted(model.graph_model.tensors, scheme.train)
     functions: dict[str, Any] = {
-        name: torch_parts.TorchLoss(function, source, has_images=has_images)
+        name: torch_parts.TorchLoss(
+            function,
+            source,
+            has_images=has_images,
+            is_private=scheme.train.privacy is not None,
+        )
         for name, function in (("loss", loss), ("forward", parts.forward))
         if is_torch_loss and function is not None
     }

@@ -8,16 +8,17 @@ all batch sizes, unless the code depends on that size.
 """
 
 import dataclasses
+import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 import torch
 from flax import nnx
 
-from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import count_gathered_parts, override_gather
 from diamond.runtime.hub.graphs import tracing
 from diamond.runtime.hub.graphs.graph import (
     Graph,
@@ -26,9 +27,20 @@ from diamond.runtime.hub.graphs.graph import (
     describe_array,
     iter_refs,
 )
-from diamond.runtime.hub.graphs.interpreter import run_graph
+from diamond.runtime.hub.graphs.interpreter import GATHER, run_graph
+from diamond.runtime.hub.graphs.loss_terms import LossTerms
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
+
+# While PyTorch traces, `diamond.gather_batch` is this operator, of which it knows only
+# the shape of the result.
+_LIBRARY = torch.library.Library("diamond", "FRAGMENT")
+_LIBRARY.define(f"{GATHER}(Tensor x, int parts) -> Tensor")
+torch.library.register_fake(
+    f"diamond::{GATHER}",
+    lambda x, parts: x.new_empty((parts * x.shape[0], *x.shape[1:])),
+    lib=_LIBRARY,
+)
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -70,6 +82,27 @@ def _to_tree(value: Any) -> Any:
     return value if isinstance(value, torch.Tensor | int | float | str) else None
 
 
+class _Form(NamedTuple):
+    """What decides the graph of a call, besides the types and shapes of its arrays.
+
+    Attributes:
+        treedef: The structure of the arguments.
+        marks: Their leaves, with a `Ref` in place of each array.
+        is_training: The mode of the module, or None for a function without one.
+        num_parts: The number of parts of the batch that `gather_batch` joins.
+    """
+
+    treedef: Any
+    marks: list[Any]
+    is_training: bool | None
+    num_parts: int
+
+    @property
+    def args(self) -> Any:
+        """The arguments, with their `Ref`s."""
+        return jax.tree.unflatten(self.treedef, self.marks)
+
+
 class _Traces:
     """The graphs of a PyTorch function, one for each form in which it is called.
 
@@ -78,20 +111,16 @@ class _Traces:
 
     def __init__(self, module: Any, function: Callable[..., Any]) -> None:
         self._module, self._function = module, function
-        self._known: list[tuple[Any, Graph, Any]] = []
+        self._known: list[tuple[_Form, Graph, Any]] = []
 
     def run(self, owner: GraphModule | None, *args: Any) -> Any:
         """Computes the function on JAX's arrays and the tensors of `owner`."""
         leaves, treedef = jax.tree.flatten(args)
         arrays: list[Any] = []
         marks = [_mark(x, jax.Array | np.ndarray, arrays) for x in leaves]
-        form = treedef, marks, owner is not None and not owner.deterministic
-        found = (x for x in self._known if x[0] == form and x[1].accepts(arrays))
-        if not (known := next(found, None)):
-            marked = jax.tree.unflatten(treedef, marks)
-            known = form, *self._trace(marked, arrays, form[2])
-            self._known.append(known)
-        _, graph, result = known
+        is_training = None if owner is None else not owner.deterministic
+        form = _Form(treedef, marks, is_training, count_gathered_parts())
+        graph, result = self._find(form, arrays)
         if owner is not None:
             return _fill(result, owner.run_graph(graph, arrays))
         pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
@@ -102,67 +131,77 @@ class _Traces:
         outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
         return _fill(result, outputs)
 
-    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
+    def _find(self, form: _Form, arrays: Any) -> tuple[Graph, Any]:
+        """Returns the graph of a call, and its result with a `Ref` for each output."""
+        found = (x for x in self._known if x[0] == form and x[1].accepts(arrays))
+        if not (known := next(found, None)):
+            known = form, *self._trace(form, arrays)
+            self._known.append(known)
+        return known[1:]
+
+    def _trace(self, form: _Form, arrays: Any) -> tuple[Graph, Any]:
         result = None
 
         def call(*tensors: Any) -> list[Any]:
             nonlocal result
             outputs: list[Any] = []
-            tree = jax.tree.map(_to_tree, self._function(*_fill(args, tensors)))
+            tree = jax.tree.map(_to_tree, self._function(*_fill(form.args, tensors)))
             result = jax.tree.map(lambda x: _mark(x, torch.Tensor, outputs), tree)
             return outputs
 
         inputs = [describe_array(x) for x in arrays]
-        return tracing.trace(self._module, call, inputs, is_training), result
+        with override_gather(
+            lambda x: torch.ops.diamond.gather_batch(x, form.num_parts)
+        ):
+            graph = tracing.trace(
+                self._module, call, inputs, form.is_training is not False
+            )
+        return graph, result
 
 
 class _LossTraces(_Traces):
-    """The graphs of a loss. A loss that divides a sum by a count becomes a `Mean`.
+    """The graphs of a loss, whose quotients of sums become `Mean`s (`loss_terms.py`).
 
-    The count, such as that of the targets which are not padding, differs between
-    devices and microbatches. A `Mean` keeps the sum and the count apart, so that both
-    are added up over the whole batch before they are divided. An average of the
-    separate quotients would weight the targets unequally.
+    Under `privacy`, a loss is computed on single examples, so its quotients are exact
+    as they are. Only a loss that is one quotient is then split, and its sum is trained
+    on.
     """
 
-    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
-        graph, result = super()._trace(args, arrays, is_training)
+    def __init__(
+        self, module: Any, function: Callable[..., Any], is_private: bool
+    ) -> None:
+        super().__init__(module, function)
+        self._is_private = is_private
+        self._counts: dict[Graph, tuple[int, ...]] = {}
+
+    def _trace(self, form: _Form, arrays: Any) -> tuple[Graph, Any]:
+        graph, result = super()._trace(form, arrays)
         loss, *aux = result if type(result) is tuple else (result,)
-        batch = {Ref("input", x.key) for x in iter_refs(args[0])}
-        ratio = isinstance(loss, Ref) and _find_ratio(graph, loss.key, batch)
-        if not ratio:
+        if not isinstance(loss, Ref):
             return graph, result
-        marks: Any = [Ref("array", len(graph.outputs) + i) for i in range(2)]
-        graph = dataclasses.replace(graph, outputs=[*graph.outputs, *ratio])
-        return graph, (Mean(*marks), *aux) if aux else Mean(*marks)
-
-
-def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
-    """Returns the numerator and denominator of an output that divides two sums.
-
-    `cross_entropy` with `ignore_index` is such an output. The result is empty unless
-    the denominator depends on the batch's values and on no tensor of the model, as a
-    count of targets does.
-    """
-
-    def name(ref: Any) -> str:
-        if not isinstance(ref, Ref) or ref.kind != "node":
-            return ""
-        node = graph.nodes[ref.key]
-        return name(node.args["x"]) if node.op == "_to_copy.default" else node.op
-
-    quotient = graph.outputs[output]
-    if quotient.kind != "node" or graph.nodes[quotient.key].op != "div.Tensor":
-        return []
-    sums = list(graph.nodes[quotient.key].args.values())
-    if not all(name(ref).startswith("sum.") for ref in sums):
-        return []
-    read = {sums[1]}
-    for index, node in reversed(list(enumerate(graph.nodes))):
-        if Ref("node", index) in read and not node.op.startswith("sym_"):
-            read.update(iter_refs(node.args))
-    sources = {ref for ref in read if ref.kind in ("input", "tensor")}
-    return sums if sources and sources <= batch else []
+        loss, *aux = _fill((loss, *aux), graph.outputs)
+        batch = {Ref("input", x.key) for x in iter_refs(form.args[0])}
+        fixed = dict(self._module.named_buffers()).keys() - graph.updates.keys()
+        # A graph for one batch size may loop over its examples. Their own quotients
+        # would then look like those of the batch.
+        is_free = any(None in x.shape for x in graph.inputs)
+        terms = LossTerms(graph, loss, batch, fixed, is_free and not self._is_private)
+        # The compiler takes the counts from the loss in evaluation mode, and the sums
+        # from that in training mode. So the former decides which terms both have.
+        if (counts := terms.list_counts(loss)) and form.is_training:
+            evaluation, _ = self._find(form._replace(is_training=False), arrays)
+            counts = self._counts.get(evaluation, ())
+        if not counts:
+            return graph, result
+        split = terms.split(loss, counts)
+        values = [split.terms[0] if self._is_private else split, *aux]
+        for name, x in aux[0].items() if aux and isinstance(aux[0], dict) else ():
+            if isinstance(x, Ref) and (own := terms.list_counts(x)):
+                aux[0][name] = terms.split(x, own)
+        outputs: list[Any] = []
+        loss, *aux = jax.tree.map(lambda x: _mark(x, Ref, outputs), values)
+        self._counts[graph := terms.make_graph(outputs)] = counts
+        return graph, (loss, *aux) if aux else loss
 
 
 def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
@@ -242,16 +281,21 @@ class TorchLoss:
         source: The model's PyTorch module, or None if it has none. The loss then gets a
             plain function as its model, and cannot read layers or weights.
         has_images: Whether `x` has its channels last, and the loss wants them first.
+        is_private: Whether the run has differential privacy.
     """
 
-    def __init__(self, loss: Any, source: Any, *, has_images: bool) -> None:
+    def __init__(
+        self, loss: Any, source: Any, *, has_images: bool, is_private: bool = False
+    ) -> None:
         self.torch_loss, self._source, self._has_images = loss, source, has_images
         parameters = loss.parameters() if isinstance(loss, torch.nn.Module) else ()
         if any(x.requires_grad for x in parameters):
             raise ValueError("the loss has parameters: move them to the model")
         module = torch.nn.Module() if source is None else source
-        self._whole = _LossTraces(module, lambda batch: self._compute(source, batch))
-        self._parts = _LossTraces(module, self._replay)
+        self._whole = _LossTraces(
+            module, functools.partial(self._compute, source), is_private
+        )
+        self._parts = _LossTraces(module, self._replay, is_private)
 
     def __call__(self, model: Any, batch: Any) -> Any:
         """Computes the loss."""

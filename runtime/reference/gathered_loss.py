@@ -44,7 +44,8 @@ def gather_over_members(task: Task) -> Task:
 
     def make_loss(statistics_axes: tuple[str, ...], *args: Any) -> Callable[..., Any]:
         """Like `ModelVariables.loss`, but with `gather_batch` bound while tracing."""
-        return override_gather(_gather_examples)(variables.loss(statistics_axes, *args))
+        bind = override_gather(_gather_examples, 1, (MICROBATCHES, PARTS, MEMBERS))
+        return bind(variables.loss(statistics_axes, *args))
 
     return task._replace(variables=variables._replace(loss=make_loss))
 

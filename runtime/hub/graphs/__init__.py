@@ -5,7 +5,8 @@ is converted in these steps:
 
 1. `tracing.py` records the model's code as a graph of ATen operators, once for training
    and once for evaluation. Meanwhile, `torch_guards.py` watches for code whose effect
-   the graph would lose. Only these two modules import PyTorch.
+   the graph would lose, and `torch_state.py` for state that a module keeps in Python.
+   `loss_terms.py` then finds the sums and counts in the graph of a loss.
 2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
 3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
    trains like any other.

@@ -19,8 +19,10 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.step.model_variables import is_float
+from diamond.compiler.step.task import gather_batch
 from diamond.runtime.hub.graphs.graph import Graph, Node, Ref, iter_refs
 from diamond.runtime.hub.graphs.operators.table import (
+    OPERATORS,
     PRODUCTS,
     find_row,
     list_arguments,
@@ -31,6 +33,10 @@ from diamond.runtime.models.example_keys import make_shared_key
 # for the batch of all devices, and to `MAX_RANK` dims.
 MAX_VALUES = 2**40
 MAX_RANK = 16
+# This operator stands for `diamond.gather_batch`. Only tracing needs its argument
+# `parts`.
+GATHER = "gather_batch"
+OPERATORS[GATHER] = lambda x, parts: gather_batch(x)
 
 
 class LowRank(NamedTuple):
@@ -41,9 +47,28 @@ class LowRank(NamedTuple):
     b: jax.Array
 
 
+def _bypass_for_gathers(jitted: Any) -> Any:
+    """Makes a graph that gathers the batch run outside of `jit`.
+
+    The compiler swaps the function behind `gather_batch` from one trace of a loss to
+    the next, and collects its arguments. A cached trace would hide the calls from it.
+    """
+
+    @functools.wraps(jitted)
+    def run(graph: Graph, inputs: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if not any(node.op.startswith(GATHER) for node in graph.nodes):
+            return jitted(graph, inputs, tensors, *args, **kwargs)
+        inputs, tensors = jax.tree.map(jnp.asarray, (inputs, tensors))
+        return jitted.__wrapped__(graph, inputs, tensors, *args, **kwargs)
+
+    vars(run)["eval_shape"] = jitted.eval_shape
+    return run
+
+
 # `jit` caches the trace, so the graph is traced once for shape checks, planning and
 # compilation. Tracing also allocates no arrays, so an oversized result is refused
 # before it takes any memory.
+@_bypass_for_gathers
 @functools.partial(jax.jit, static_argnames=("graph", "axes"), inline=True)
 def run_graph(
     graph: Graph,

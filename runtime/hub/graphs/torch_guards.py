@@ -34,12 +34,15 @@ def list_tensors(module: Any) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
+def guard_forward(
+    module: Any, originals: dict[str, Any], is_training: bool
+) -> Iterator[None]:
     """Applies the guards while the body traces a call of `module`.
 
     `originals` is the result of `list_tensors` from before the trace, during which
     `torch.export` replaces the module's tensors with stand-ins, which have their shapes
-    and types but no values.
+    and types but no values. An evaluation has no gradients, so it may write to any
+    tensor.
     """
     for name, part in (*module.named_modules(), *module.named_parameters()):
         if part._backward_hooks or getattr(part, "_backward_pre_hooks", None):
@@ -48,12 +51,15 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     traced = list_tensors(module)
     refuse: Any = classmethod(_refuse_function)
     with (
-        _Gradients({id(x): traced[name] for name, x in originals.items()}),
+        _Gradients({id(x): traced[name] for name, x in originals.items()}, is_training),
         mock.patch.object(torch.autograd.Function, "apply", refuse),
         # `nn.Transformer` tests whether a mask is causal by reading its values, which
         # tracing cannot do. The answer only selects a faster kernel, so the test is
         # replaced by the caller's own flag `is_causal`.
         mock.patch(_DETECT_CAUSAL, lambda mask, is_causal, size: bool(is_causal)),
+        # A distribution checks its arguments by reading their values. A graph drops all
+        # assertions, so these checks are turned off too.
+        mock.patch.object(torch.distributions.Distribution, "_validate_args", False),
     ):
         yield
     # The graph records a write in place, but not an assignment such as `self.mean =
@@ -61,10 +67,12 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     after = _list_buffers(module)
     assigned = {k: x.clone() for k, x in after.items() if x is not buffers.get(k)}
     for name, value in assigned.items():
-        if name in originals and value.dtype == buffers[name].dtype:
+        if name not in originals or not is_training:
+            continue  # `torch_state.py` finds out whether a later call would miss it.
+        if value.dtype == buffers[name].dtype:
             buffers[name].copy_(value.detach())
         else:
-            warn_user(f"each call forgets `{name}`: make it persistent, of one dtype")
+            warn_user(f"each call forgets `{name}`: keep it of one dtype")
     if _read_generators() != before:
         warn_user(
             "the PyTorch code draws from `random` or `numpy.random`, and every step "
@@ -89,6 +97,27 @@ def _refuse_function(cls: type, *args: Any, **kwargs: Any) -> None:
     )
 
 
+def _refuse_untraceable(function: Any, args: Any) -> None:
+    """Refuses the calls for which PyTorch's own error would give no reason."""
+    tensors = [x for x in tree_leaves(args) if isinstance(x, torch.Tensor)]
+    if function in (
+        torch.autograd.grad,
+        torch.autograd.backward,
+        torch.Tensor.backward,
+    ):
+        raise ValueError(
+            "a graph cannot take a gradient inside the loss: write the loss in JAX, "
+            "where `jax.grad` can differentiate the module"
+        )
+    if getattr(function, "__name__", "") == "ctc_loss":
+        raise ValueError(
+            "`ctc_loss` reads the lengths of its targets, which a graph cannot: write "
+            "the loss in JAX, with `optax.ctc_loss`"
+        )
+    if any(x.layout != torch.strided for x in tensors):
+        raise ValueError("a graph has no sparse tensors: store it with `to_dense()`")
+
+
 class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Intercepts PyTorch's calls, so that the graph has the gradients of the code.
 
@@ -96,8 +125,8 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     and `.data` are rewritten to it.
     """
 
-    def __init__(self, traced: dict[int, Any]) -> None:
-        self._traced = traced
+    def __init__(self, traced: dict[int, Any], is_training: bool) -> None:
+        self._traced, self._is_training = traced, is_training
         self._last_draw: Any = None
         # This set holds the storages, or blocks of memory, of the tensors that have
         # gradients. A view or a detached copy shares its tensor's storage, so
@@ -114,11 +143,15 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             args, kwargs = tree_map(
                 lambda x: self._traced.get(id(x), x), (args, kwargs)
             )
-        if args and isinstance(args[0], torch.Tensor):
+        _refuse_untraceable(function, args)
+        if self._is_training and args and isinstance(args[0], torch.Tensor):
             self._check_write(name, args[0], kwargs.get("inplace", False))
         if getattr(getattr(function, "__self__", None), "__name__", "") == "data":
             if name == "__get__":
                 return args[0].detach()
+            if not self._is_training:
+                args[0].detach().copy_(args[1].detach())
+                return None
             raise ValueError("a graph cannot set `.data`: use `copy_` on a buffer")
         if name == "register_hook":
             raise ValueError("no graph can hold a backward hook")

@@ -13,6 +13,7 @@ This module needs PyTorch, which is an optional dependency. `trace` takes three 
 
 import contextlib
 import io
+import itertools
 import keyword
 import logging
 import re
@@ -21,6 +22,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from numpy.typing import NDArray
@@ -35,8 +37,10 @@ from diamond.runtime.hub.graphs.graph import (
 )
 from diamond.runtime.hub.graphs.operators.table import find_call_problem, find_row
 from diamond.runtime.hub.graphs.torch_guards import guard_forward, list_tensors
+from diamond.runtime.hub.graphs.torch_state import export_call
 
 _DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
+_FILTER_FRAMES = "torch.fx.proxy.TracerBase._filter_traceback_frames"
 _LIBRARIES = tuple(
     f"{path}/" for path in (Path(torch.__file__).parent, Path(__file__).parents[2])
 )
@@ -120,11 +124,20 @@ def trace(
         ValueError: If the code fails, or does something that a graph cannot record.
     """
     batch = next((x.shape[0] for x in inputs if x.shape), None) or 1
-    with _trace_quietly(module, is_training):
+
+    def export(size: int) -> Any:
+        return export_call(
+            module,
+            function,
+            is_training,
+            lambda call: _export(module, call, inputs, batch, size, is_training),
+        )
+
+    with _trace_quietly():
         # PyTorch treats a size of 1 as a constant, so trace with at least 2.
-        program = _export(module, function, inputs, batch, max(batch, 2))
+        program = export(max(batch, 2))
         if batch == 1 and not _is_batch_free(program):
-            program = _export(module, function, inputs, batch, 1)
+            program = export(1)
         table = torch.export.default_decompositions()
         table.update(torch._decomp.get_decompositions([torch.ops.aten.grid_sampler_2d]))
         for op in list(table.keys()):
@@ -137,29 +150,28 @@ def trace(
             Input(x.dtype, (None, *x.shape[1:])) if x.shape[:1] == (batch,) else x
             for x in inputs
         ]
-    return _convert(program, module, inputs, None if is_free else batch)
+    return _convert(program, module, inputs, None if is_free else batch, is_training)
 
 
 @contextlib.contextmanager
-def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
-    """Sets the mode, hides PyTorch's logs, and turns its errors into short ones."""
-    modes = {layer: layer.training for layer in module.modules()}
+def _trace_quietly() -> Iterator[None]:
+    """Hides PyTorch's logs, and turns its errors into short ones."""
     level = logging.root.manager.disable
     logging.disable(logging.ERROR)  # A failure would print the graph so far, twice.
     try:
-        if not is_training:
-            module.eval()
         with (
             warnings.catch_warnings(record=True) as caught,
             contextlib.redirect_stderr(io.StringIO()),
             torch.enable_grad(),
+            # PyTorch would note a node's line only inside methods named `forward`, and
+            # so never in a loss.
+            mock.patch(_FILTER_FRAMES, _select_frames, create=True),
         ):
             warnings.simplefilter("ignore", FutureWarning)
             warnings.simplefilter("ignore", DeprecationWarning)
-            # A recurrent layer caches its own weights in the list `_flat_weights`.
-            # PyTorch warns of that, but the user cannot change it, so the warning is
-            # hidden.
-            warnings.filterwarnings("ignore", ".*_flat_weights")
+            # PyTorch warns of every tensor that a call stores in an attribute.
+            # `export_call` warns only of those that a later call would read.
+            warnings.filterwarnings("ignore", "The tensor attribute")
             yield
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
@@ -174,21 +186,24 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
         raise ValueError(f"PyTorch code {verb} {place}: {reason}") from error
     finally:
         logging.disable(level)
-        for layer, mode in modes.items():
-            layer.training = mode
     for each in caught:
         warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
 
 
 def _export(
-    module: Any, function: Any, inputs: Sequence[Input], batch: int, size: int
+    module: Any,
+    function: Any,
+    inputs: Sequence[Input],
+    batch: int,
+    size: int,
+    is_training: bool,
 ) -> Any:
     """Exports `function`, with `size` in place of each leading dim of size `batch`."""
     originals = list_tensors(module)
 
     class Call(torch.nn.Module):  # type: ignore[misc]
         def forward(self, tensors: list[Any]) -> Any:
-            with guard_forward(module, originals):
+            with guard_forward(module, originals, is_training):
                 return tuple(function(*tensors))
 
     call = Call()
@@ -232,7 +247,11 @@ def _is_symbolic(size: Any) -> bool:
 
 
 def _convert(
-    program: Any, module: Any, inputs: Sequence[Input], fixed_batch: int | None
+    program: Any,
+    module: Any,
+    inputs: Sequence[Input],
+    fixed_batch: int | None,
+    is_training: bool,
 ) -> Graph:
     """Copies an exported program into a `Graph`.
 
@@ -258,7 +277,8 @@ def _convert(
             refs[node.name] = Ref("constant", len(constants))
             constants.append(_read_constant(program.constants[target], module))
     updates = {}
-    for spec in signature.output_specs:
+    # An evaluation's changes last only for its own call.
+    for spec in signature.output_specs if is_training else ():
         if spec.kind.name in ("BUFFER_MUTATION", "PARAMETER_MUTATION"):
             if spec.target not in names or specs[names[spec.target]].kind != "buffer":
                 raise ValueError(
@@ -285,7 +305,7 @@ def _read_constant(constant: Any, module: Any) -> Any:
 def _name_operator(target: Any) -> str:
     """Returns an operator's name in the table. Arithmetic on sizes is `size_*`."""
     if isinstance(target, torch._ops.OperatorBase):
-        return str(target).removeprefix("aten.")
+        return str(target).removeprefix("aten.").removeprefix("diamond.")
     return "getitem" if target.__name__ == "getitem" else f"size_{target.__name__}"
 
 
@@ -354,6 +374,13 @@ def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:
         return 1
     dims = (d for d, size in sizes if _is_symbolic(size) or size % fixed_batch == 0)
     return next(dims, None)
+
+
+def _select_frames(tracer: Any, frames: traceback.StackSummary) -> Any:
+    """Returns a stack's frames that lie inside the traced call, outside PyTorch."""
+    inside = itertools.dropwhile(lambda frame: frame.name != "forward", frames)
+    own = [frame for frame in inside if not frame.filename.startswith(_LIBRARIES[0])]
+    return traceback.StackSummary.from_list(own)
 
 
 def _find_place(stack: str) -> str:

@@ -119,7 +119,7 @@ def _trace_draws(
 
     arguments = task.abstract_params(), trace_init(task.variables.init), batch
     try:
-        with override_gather(gather):
+        with override_gather(gather, max(batch_size // num_examples, 1)):
             traced = jax.make_jaxpr(task.variables.loss(()))(*arguments)
     except Exception:  # The user's code. If it fails on the mesh too, that is reported.
         return None

@@ -14,6 +14,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.tasks.optimizers import build_optimizer
 from tests.helpers.imported import write_model
 from tests.helpers.launching import environment
 
@@ -44,8 +45,8 @@ def scheme_of(size=2, train=""):
     )[0]
 
 
-def train_here(model, loss=None, batch=BATCH, size=2):
-    program = diamond.compile(scheme_of(size), model, loss, batch=batch)
+def train_here(model, loss=None, batch=BATCH, size=2, train=""):
+    program = diamond.compile(scheme_of(size, train), model, loss, batch=batch)
     program.certify()
     state = program.init(jax.random.key(0))
     for _ in range(3):
@@ -60,8 +61,8 @@ def cross_entropy(model, batch):
     return F.cross_entropy(model(batch["x"]), batch["y"])
 
 
-def assert_trains_alike(model, loss=None, theirs=cross_entropy, batch=BATCH):
-    found, model = train_here(model, loss, batch), copy.deepcopy(model)
+def assert_trains_alike(model, loss=None, theirs=cross_entropy, batch=BATCH, train=""):
+    found, model = train_here(model, loss, batch, train=train), copy.deepcopy(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     for _ in range(3):
         optimizer.zero_grad()
@@ -166,6 +167,133 @@ def test_ignored_and_weighted_targets_count_over_the_whole_batch():
     )
 
 
+def smooth_and_weigh(model, batch):
+    logits, weights = model(batch["x"]), model.weights
+    return F.cross_entropy(logits, batch["y"], weights, label_smoothing=0.1)
+
+
+def penalize_in_training(model, batch):
+    penalty = model(batch["x"]).square().mean() if model.training else 0
+    return cross_entropy(model, batch) / 2 + 0.1 * penalty
+
+
+def stack_two_tasks(model, batch):
+    mask = batch["x"] > 0.5
+    masked = (model.first(batch["x"]).square() * mask).sum() / (mask.sum() + 1e-8)
+    learned = model.last.bias[0].exp() * cross_entropy(model, batch)
+    return torch.stack([learned, masked]).mean()
+
+
+@pytest.mark.parametrize(
+    "divide",
+    [
+        lambda y, x: sum(a.sum() / b.sum() for a, b in zip(y, x, strict=True)) / len(x),
+        lambda y, x: (y.sum(1) / x.sum(1)).mean(),
+        lambda y, x: y[0].sum() / x[0].sum() + y.mean(),
+    ],
+)
+def test_the_quotient_of_a_single_example_is_not_pooled(divide):
+    from diamond.runtime.hub.torch_parts import TorchLoss
+
+    loss = TorchLoss(lambda m, b: divide(m(b["x"]), b["x"]), None, has_images=False)
+    assert isinstance(loss(lambda x: x * 2, {"x": BATCH["x"][:3]}), jax.Array)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize(
+    "loss", [smooth_and_weigh, penalize_in_training, stack_two_tasks]
+)
+def test_each_quotient_of_a_loss_is_divided_once_for_the_whole_batch(loss):
+    batch = BATCH | {"y": np.array([-100, -100, -100, -100, -100, 2, 0, 1])}
+    net = Net(weights=nn.Buffer(torch.tensor([1.0, 2, 5])))
+    assert_trains_alike(net, loss, loss, batch, "accumulate = 2")
+
+
+def test_a_logged_quotient_counts_over_the_whole_batch_too():
+    def loss(model, batch):
+        return 2 * (value := cross_entropy(model, batch)), {"plain": value}
+
+    batch = BATCH | {"y": np.array([-100, -100, -100, -100, 1, 2, 0, 1])}
+    program = diamond.compile(scheme_of(), Net(), loss, batch=batch)
+    _, metrics = program.step(program.init(jax.random.key(0)), batch)
+    expected = cross_entropy(Net(), {k: torch.tensor(x) for k, x in batch.items()})
+    assert np.mean(metrics["plain"]) == pytest.approx(expected.item(), rel=1e-5)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize("train", ["", "accumulate = 2"])
+def test_a_loss_in_pytorch_may_gather_the_batch(train):
+    def loss(model, batch):
+        first, y = diamond.gather_batch((model(batch["x"]), batch["y"]))
+        scores = first @ diamond.gather_batch(model(batch["x"].flip(1))).T
+        pairs = F.cross_entropy(scores, torch.arange(scores.shape[0]))
+        return pairs + F.cross_entropy(first, y) + cross_entropy(model, batch)
+
+    assert_trains_alike(Net(), loss, loss, train=train)
+
+
+def test_a_distribution_needs_no_argument_to_be_traced():
+    def loss(model, batch):
+        normal = torch.distributions.Normal(model.first(batch["x"]), 2.0)
+        return -normal.log_prob(batch["x"]).mean()
+
+    assert_trains_alike(Net(), loss, loss)
+
+
+@pytest.mark.parametrize(
+    ("name", "ours", "theirs"),
+    [
+        (
+            "SGD",
+            "sgd(lr = 0.01, momentum = 0.9, weight_decay = 0.5)",
+            {"momentum": 0.9, "weight_decay": 0.5},
+        ),
+        ("Adam", "adam(lr = 0.01, weight_decay = 0.5)", {"weight_decay": 0.5}),
+        ("AdamW", "adamw(lr = 0.01, weight_decay = 0.01)", {}),
+        (
+            "RMSprop",
+            "rmsprop(lr = 0.01, decay = 0.99, eps_in_sqrt = false, weight_decay = 0.5)",
+            {"weight_decay": 0.5},
+        ),
+        (
+            "Adagrad",
+            "adagrad(lr = 0.01, initial_accumulator_value = 0, eps = 1e-20)",
+            {},
+        ),
+    ],
+)
+def test_a_recipe_of_pytorch_can_be_written_in_a_scheme(name, ours, theirs):
+    call = load_text(f"train {{ optimizer = {ours} }}")[0].train.optimizer
+    optimizer, weights = build_optimizer(call, 8), BATCH["x"][0]
+    state, tensor = optimizer.init(weights), nn.Parameter(torch.tensor(weights))
+    reference = getattr(torch.optim, name)([tensor], lr=0.01, **theirs)
+    for gradient in BATCH["x"][1:]:
+        updates, state = optimizer.update(gradient, state, weights)
+        weights, tensor.grad = weights + updates, torch.tensor(gradient)
+        reference.step()
+    np.testing.assert_allclose(weights, tensor.detach(), atol=2e-6)
+
+
+@pytest.mark.parametrize(
+    ("loss", "words"),
+    [
+        (lambda m, b: m(b["x"])[b["y"] > 0].mean(), "shape depends on"),
+        (lambda m, b: torch.autograd.grad(m(b["x"]).sum(), m.last.bias), "jax.grad"),
+        (lambda m, b: F.ctc_loss(m(b["x"])[None], *[b["y"]] * 3), "optax.ctc_loss"),
+    ],
+)
+def test_a_refusal_of_a_loss_names_the_cause_and_the_line(loss, words):
+    with pytest.raises(ValueError, match=words) as caught:
+        diamond.compile(scheme_of(), Net(), loss, batch=BATCH)
+    assert f"{__file__}:{loss.__code__.co_firstlineno}" in str(caught.value)
+
+
+def test_lora_says_that_it_passes_over_queries_keys_and_values():
+    with pytest.warns(UserWarning, match="freezes `encoder/layers/0/self_attn/in_proj"):
+        scheme = scheme_of(train="adapt = lora(rank = 2)")
+        diamond.compile(scheme, attend_causally(), batch=BATCH)
+
+
 def test_a_loss_in_jax_takes_a_pytorch_module():
     def loss(model, batch):
         logits = model(batch["x"])
@@ -241,7 +369,6 @@ class Reversal(torch.autograd.Function):
     ],
 )
 def test_a_refusal_names_the_cause_and_the_line(middle, words):
-    middle.__code__ = middle.__code__.replace(co_name="forward")  # PyTorch notes those.
     with pytest.raises(ValueError, match=words) as caught:
         diamond.compile(scheme_of(), Net(middle), batch=BATCH)
     assert f"{__file__}:{middle.__code__.co_firstlineno}" in str(caught.value)
