@@ -43,6 +43,10 @@ def check_survival(scheme: Scheme) -> Iterator[Finding]:
                 message = "`kaplan_meier` cannot be used with a `weight`"
                 advice = "draw the curves in a scheme without it"
                 yield Finding("D178", message, path, help=advice, is_unbuilt=True)
+            case Describe(quartiles=True) if table.weight:
+                message = "`quartiles` cannot be used with a `weight`"
+                advice = "find them in a scheme without it"
+                yield Finding("D178", message, path, help=advice, is_unbuilt=True)
             case Describe() if table.missing == "mean":
                 message = "`describe` would count imputed values as measured"
                 yield Finding("D178", message, path, help="set `missing = drop`")

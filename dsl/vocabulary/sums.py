@@ -53,6 +53,11 @@ def _also_arg() -> Any:
     return arg("further tables of the same rows", default=(), family="summary")
 
 
+def _crude_arg() -> Any:
+    """Declares whether a regression also fits each of its columns alone."""
+    return arg("also fit each column alone, for its crude estimate", default=False)
+
+
 def _by_arg() -> Any:
     """Declares the column whose levels are the groups of a summary."""
     return arg(
@@ -69,9 +74,28 @@ class Describe(Term):
     With a `weight`, all but the counts are weighted, and the variance of n rows is
     multiplied by n / (n - 1). `describe` refuses `missing = mean`, which would shrink
     the deviations. It describes the table's columns, not those that `terms` derives.
+
+    A column in `unfitted` must also be in the table's `inputs` or `categories`. The
+    regression and `predict` do without it. Its missing values are counted, and its
+    shares, mean and quartiles are those of the other rows. If it is the column `by`,
+    the rows that lack it form a group. A policy refuses a count of missing values that
+    is not 0 but below its `rows`, as it does any such count.
+
+    `quartiles = true` takes 16 passes, holds all rows of a site in memory, and is not
+    built yet for a `weight`. Without a policy, each `value` in the table `quartiles` is
+    R's `quantile` of the pooled rows. Under a policy, a site first replaces every
+    `rows` neighbouring values by their mean, or by a value that so many rows share. The
+    `value` is then an estimate, and the exact one lies between `at_least` and
+    `at_most`.
     """
 
     by: str | None = _by_arg()
+    quartiles: bool = arg("add the medians and quartiles of numbers", default=False)
+    unfitted: tuple[str, ...] = arg(
+        "columns that are only described, and whose missing values leave no row out",
+        default=(),
+        allows_bare_name=True,
+    )
 
 
 @record
@@ -81,7 +105,13 @@ class KaplanMeier(Term):
     The 95 % confidence intervals use Greenwood's formula on the logarithmic scale. If
     all times lie on the grid, curves and medians are those of R's `survfit` on the
     pooled rows. Otherwise a row that is censored in a gap counts as half at risk during
-    that gap, as in a life table, and medians are rounded up to the grid.
+    that gap, as in a life table, and the interval of a median is rounded outwards.
+
+    In the table `medians`, `median` is rounded up to the grid, and the report shows the
+    interpolated `estimate`. The median of the exact times lies between `at_least` and
+    `at_most`. The table `follow_up` has the same three for the median follow-up, by the
+    reverse Kaplan-Meier method. The ranges narrow with `every`, and need an `until`
+    beyond them.
 
     The log-rank test takes all exact times, and is stratified by site. Curves with a
     `weight` are not built yet. If `kaplan_meier` is the model, write `inputs = []`.
@@ -125,6 +155,14 @@ class Linear(Term):
     by (n - 1) / (n - k), and clustered tests have G - 1 degrees of freedom. For
     `errors = robust`, each row is a cluster.
 
+    The table `terms` has one Wald test for each term with several coefficients, such as
+    a category of three levels or a spline. It uses the covariance of `errors`, and for
+    `linear` it is an F test. A model without an intercept has no such table.
+
+    With `crude = true`, the table `crude` has the coefficients of a further regression
+    for each column. These use the same rows, weights, offset and settings, and keep the
+    column's transform. An interaction has no crude estimate.
+
     `predict` gives the value, or for `logistic` the probabilities and for `poisson` the
     rate. `export` writes the arrays `coefficients` and `intercept`.
     """
@@ -134,6 +172,7 @@ class Linear(Term):
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
     also: tuple[Describe | KaplanMeier, ...] = _also_arg()
+    crude: bool = _crude_arg()
 
 
 @record
@@ -169,6 +208,7 @@ class Logistic(Term):
         default=False,
     )
     also: tuple[Describe | KaplanMeier, ...] = _also_arg()
+    crude: bool = _crude_arg()
 
 
 @record
@@ -183,6 +223,7 @@ class Poisson(Term):
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
     also: tuple[Describe | KaplanMeier, ...] = _also_arg()
+    crude: bool = _crude_arg()
 
 
 @record
@@ -201,11 +242,23 @@ class Cox(Term):
 
     Each site has its own baseline hazard, which absorbs the effect of any column that
     is constant within each site. Such a column is refused.
+
+    `proportionality` takes one more pass, and adds a table of that name. It tests each
+    term, and all together, for a hazard ratio that changes with the time or with its
+    logarithm. The tests are those of R's `cox.zph` with that `transform`, and like them
+    do not depend on `errors`. R's default transform, `km`, would need the times of all
+    sites in one place. `crude` and the table `terms` are as for `linear`.
     """
 
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
     also: tuple[Describe | KaplanMeier, ...] = _also_arg()
+    crude: bool = _crude_arg()
+    proportionality: str | None = arg(
+        "test proportional hazards, against a trend in this transform of time",
+        default=None,
+        choices=("identity", "log"),
+    )
 
 
 @record
@@ -273,6 +326,12 @@ def get_terms(model: object) -> tuple[Transform, ...]:
 def get_also(model: object) -> tuple[Describe | KaplanMeier, ...]:
     """Returns the `also` of a regression, and none for any other model."""
     return model.also if isinstance(model, Regression) else ()
+
+
+def get_description(model: object) -> Describe:
+    """Returns the `describe` that is the model or in its `also`, or else a default."""
+    parts = (part for part in (model, *get_also(model)) if isinstance(part, Describe))
+    return next(parts, Describe())
 
 
 def has_classes(model: object, data: object) -> bool:

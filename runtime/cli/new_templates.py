@@ -112,10 +112,10 @@ def _make_site_files() -> Files:
 
 def _make_hospitals() -> Files:
     """Writes patients as three programs would export them, with gaps and children."""
-    rng = random.Random(0)
+    rng, bodies = random.Random(0), random.Random(1)
 
     def draw(count: int, mean_days: float, gap: str) -> Iterator[list[str]]:
-        yield ["patient", "age", "sex", "arm", "crp", "days", "status"]
+        yield ["patient", "age", "sex", "arm", "crp", "days", "status", "bmi"]
         for patient in range(count):
             age, crp = rng.randrange(14, 90), 0.1 + rng.lognormvariate(1.5, 0.8)
             sex, arm = rng.choice(("female", "male")), rng.choice(("placebo", "drug"))
@@ -123,7 +123,8 @@ def _make_hospitals() -> Files:
             death, end = rng.expovariate(risk / mean_days), rng.uniform(200, 1800)
             measured = f"{crp:.1f}" if rng.random() > 0.05 else gap
             outcome = math.ceil(min(death, end)), "dead" if death < end else "alive"
-            yield list(map(str, (patient, age, sex, arm, measured, *outcome)))
+            bmi = f"{bodies.gauss(26, 4):.1f}" if bodies.random() > 0.12 else gap
+            yield list(map(str, (patient, age, sex, arm, measured, *outcome, bmi)))
 
     by_r = "\n".join(map(",".join, draw(600, 1500, "NA")))
     by_excel = "\r\n".join(map(";".join, draw(450, 2000, ""))).replace(".", ",")

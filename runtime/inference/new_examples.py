@@ -292,6 +292,7 @@ def _read_table(
     from diamond.runtime.tables.files.reading import Reading, open_new_rows
     from diamond.runtime.tables.rows.cohort import drops_categories
     from diamond.runtime.tables.rows.inputs import InputEncoder, read_new_rows
+    from diamond.runtime.tables.rows.layout import list_unfitted
     from diamond.runtime.tables.rows.roles import check_logarithms
     from diamond.runtime.tables.rows.text_column import open_text_column
     from diamond.runtime.tables.scans import (
@@ -312,7 +313,8 @@ def _read_table(
         layout = ColumnLayout(*lists_to_tuples(state["layout"]))
         stats = TableStats(*lists_to_tuples(state["survey"]))
         has_codes = isinstance(run.scheme.model, Factors)
-        encoders.append(InputEncoder(data, layout, stats, has_codes, text))
+        encoder = InputEncoder(data, layout, stats, has_codes, text)
+        encoders.append(encoder.drop_columns(list_unfitted(layout, run.scheme.model)))
         column_counts.update({*layout.numbers, *layout.categories})
     if duplicates := [name for name, count in column_counts.items() if count > 1]:
         raise DataError(

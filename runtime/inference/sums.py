@@ -6,6 +6,7 @@ gradient descent (`runtime/sums/`). Its checkpoint has all that the results need
 
 import json
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,12 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.sums import Logistic, get_terms, learns_by_sums
+from diamond.dsl.vocabulary.sums import (
+    Logistic,
+    Regression,
+    get_description,
+    learns_by_sums,
+)
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import (
@@ -67,9 +73,18 @@ class SumsPredictor:
         with wrap_value_errors():
             self._columns = read_columns(run.read_preprocessing())
             self.model = make_sums(run.scheme, self._columns)
-        # Those that the table and the exported arrays have, after `terms`.
-        terms = get_terms(run.scheme.model)
-        self.columns = Design(terms, self._columns).columns if terms else self._columns
+        # These are the columns of the table and of the exported arrays, after `terms`.
+        self.columns, self._predict = self._columns, self.model.predict
+        if isinstance(model := run.scheme.model, Regression):
+            # New rows come without the columns that were only described.
+            if unfitted := get_description(model).unfitted:
+                self.columns = self._columns = Design(
+                    (), self._columns, unfitted
+                ).columns
+                alone = replace(run.scheme, model=replace(model, also=()))
+                self._predict = make_sums(alone, self._columns).predict
+            if model.terms:
+                self.columns = Design(model.terms, self._columns).columns
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
         if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
             saved = {**start, **saved}
@@ -84,14 +99,14 @@ class SumsPredictor:
 
     def predict(self, examples: NewExamples) -> Outputs:
         """Applies the model in fp64, on the host, as it was trained."""
-        if self.model.predict is None:
+        if self._predict is None:
             raise InvalidSchemeError(
                 "the model cannot predict: `report` shows its tables, and a model of "
                 "your own needs a `predict` in `sums`"
             )
         width, batches = len(self._columns.features), []
         with jax.enable_x64(True), jax.default_device(jax.devices("cpu")[0]):
-            predict = jax.jit(self.model.predict)
+            predict = jax.jit(self._predict)
             for batch in examples.iter_batches(BATCH_SIZE):
                 x = np.asarray(batch, np.float64).reshape(len(batch), -1)
                 if x.shape[1] != width:

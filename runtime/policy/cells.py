@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary.sums import (
     KaplanMeier,
     Regression,
     get_also,
+    get_description,
     get_terms,
 )
 from diamond.runtime.data import Dataset
@@ -34,6 +35,7 @@ from diamond.runtime.data.dataset import CLUSTER, EVENT
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions.design import Design, Variable
+from diamond.runtime.sums.regressions.proportionality import transform_times
 from diamond.runtime.sums.rows import iter_rows
 from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.tasks.sums_contract import Columns, StudyRows
@@ -61,12 +63,15 @@ class _Side(NamedTuple):
             Every combination of their values is counted.
         has_outcome: Whether the column that the model predicts is on this side too.
         power: The highest power of a numeric column that is summed, which is 1 or 2.
+        transform: The transform of time by which the test of proportional hazards
+            weights the events, if their sums are on this side.
     """
 
     variables: Sequence[Variable]
     interactions: Sequence[Sequence[Variable]] = ()
     has_outcome: bool = True
     power: int = 1
+    transform: str | None = None
 
 
 def check_cells(
@@ -83,10 +88,12 @@ def check_cells(
     """
     if min_rows == 1:
         return
-    table = _SiteTable(columns, data)
+    table, unfitted = _SiteTable(model, columns, data), get_description(model).unfitted
     way_out = "or lower `rows` in the site's policy"
     if isinstance(model, Regression):
-        unknowns = _count_unknowns(model, Design(model.terms, columns).columns)
+        unknowns = _count_unknowns(
+            model, Design(model.terms, columns, unfitted).columns
+        )
         num_rows = sum(np.count_nonzero(rows.weights) for rows in table.iter_rows())
         if num_rows < ROWS_PER_UNKNOWN * unknowns:
             raise DataError(
@@ -121,10 +128,12 @@ def _count_unknowns(model: Regression, columns: Columns) -> int:
 def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Side]]:
     """Yields the two sides of each cross table that a model's sums would reveal."""
     if isinstance(model, Regression | Components):
-        design = Design(get_terms(model), columns)
+        design = Design(get_terms(model), columns, get_description(model).unfitted)
         side = _Side([*design.variables.values()], design.interactions)
         yield side, side
         yield _Side([], has_outcome=False), _Side(side.variables, power=2)
+        if transform := getattr(model, "proportionality", None):
+            yield side._replace(has_outcome=False), _Side([], transform=transform)
     for part in (model, *get_also(model)):
         if isinstance(part, Describe | KaplanMeier):
             plain = Design((), columns).variables
@@ -137,8 +146,12 @@ def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Sid
 class _SiteTable:
     """Counts one site's training rows in the cells of cross tables."""
 
-    def __init__(self, columns: Columns, data: Dataset) -> None:
+    def __init__(self, model: object, columns: Columns, data: Dataset) -> None:
         self._columns, self._data = columns, data
+        variables = Design((), columns).variables
+        unfitted = select_columns(get_description(model).unfitted, variables)
+        # These columns may lack values. They are known by their first feature.
+        self._unfitted = {variables[name].features[0]: name for name in unfitted}
         # For each numeric column, this holds up to `MAX_VALUES` of its distinct values.
         self._values: dict[str, Array] = {}
 
@@ -156,7 +169,7 @@ class _SiteTable:
 
     def list_small_cells(self, left: _Side, right: _Side, min_rows: int) -> list[str]:
         """Describes the cells that have some rows, but fewer than `min_rows`."""
-        self._find_values([*left.variables, *right.variables])
+        self._find_values([*left.variables, *right.variables], right.transform)
         counts: Any = 0
         for rows in self.iter_rows():
             marked = self._mark_side(left, rows)
@@ -172,17 +185,31 @@ class _SiteTable:
         cells = (sorted({*first[i], *second[j]}) for i, j in np.argwhere(is_small))
         return list(dict.fromkeys(map(" with ".join, sorted(cells, key=len))))
 
-    def _find_values(self, variables: Sequence[Variable]) -> None:
-        """Records the distinct values of the target and of the numeric `variables`."""
+    def _find_values(
+        self, variables: Sequence[Variable], transform: str | None
+    ) -> None:
+        """Records the distinct values of the target and of the numeric `variables`.
+
+        With a `transform`, it also records those of the events' transformed times.
+        """
         for rows in self.iter_rows():
             numbers = {self._columns.target: rows.y}
+            if transform:
+                numbers |= self._find_event_times(transform, rows)
             for each in variables:
                 if not each.levels:
                     numbers[each.features[0]] = each.compute(rows.x)[0]
             for name, x in numbers.items():
                 if len(known := self._values.get(name, x[:0])) < MAX_VALUES:
-                    values = np.union1d(known, x[rows.weights > 0])
+                    values = np.union1d(known, x[(rows.weights > 0) & ~np.isnan(x)])
                     self._values[name] = values[:MAX_VALUES]
+
+    def _find_event_times(self, transform: str, rows: StudyRows) -> dict[str, Array]:
+        """Returns the transformed time of each event by a name, and NaN if censored."""
+        times = np.where(
+            rows.roles[EVENT] > 0, transform_times(transform, rows), np.nan
+        )
+        return {f"{transform}({self._columns.target}) of an event": times}
 
     def _mark_side(self, side: _Side, rows: StudyRows) -> dict[tuple[str, ...], Array]:
         """Returns a mask of the rows for each heading along one side of the table.
@@ -195,6 +222,9 @@ class _SiteTable:
             [self._mark(x, rows, side.power) for x in cross] for cross in crosses
         ]
         factors += [[self._mark_outcome(rows)]] if side.has_outcome else []
+        if side.transform:
+            [(name, times)] = self._find_event_times(side.transform, rows).items()
+            factors.append([self._mark_number(name, times, num_sums=2)])
         everyone = np.ones(len(rows.y), bool)
         return {
             tuple(dict(cell)): functools.reduce(and_, dict(cell).values(), everyone)
@@ -210,13 +240,20 @@ class _SiteTable:
         For a categorical column, these are the rows of each category.
         """
         features = zip(variable.features, variable.compute(rows.x), strict=True)
+        gaps = {}
+        if column := self._unfitted.get(variable.features[0]):
+            lacks = variable.mark_gaps(rows.x)
+            gaps = {f"`{column}` missing": lacks, f"`{column}` not missing": ~lacks}
         if variable.levels:
-            return {f"`{name}`": x > 0 for name, x in features}
+            return gaps | {f"`{name}`": x > 0 for name, x in features}
         name, x = next(features)
-        return self._mark_number(name, x, power * len(variable.features)) | {
+        ranges = {
             f"`{name}` from {low:.15g} to {high:.15g}": (low < x) & (x < high)
             for low, high in variable.supports
         }
+        return (
+            gaps | self._mark_number(name, x, power * len(variable.features)) | ranges
+        )
 
     def _mark_outcome(self, rows: StudyRows) -> dict[str, Array]:
         """Returns a named mask for each outcome, such as each class of the target.
@@ -244,4 +281,4 @@ class _SiteTable:
         # since they alone add to the sums.
         if 2 <= len(values := self._values[name]) <= num_sums + 1:
             return {f"`{name}={value:.15g}`": x == value for value in values}
-        return {f"`{name}` other than 0": x != 0}
+        return {f"`{name}` other than 0": np.abs(x) > 0}

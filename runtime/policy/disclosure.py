@@ -31,6 +31,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     is_masked,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import get_description
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.data.python.user_datasets import count_held_out
@@ -113,7 +114,7 @@ def describe_exchanges(session: Session) -> list[str]:
     for exchange in plan.exchanges:
         num_due = exchange.num_due(plan.steps)
         if exchange.agreement.axis == axis and own:
-            lines += own
+            lines += own + _describe_description(scheme)
         elif exchange.agreement.axis == axis and num_due:
             tensors = format_count(len(exchange.leaves), "tensor")
             codec = format_term(exchange.agreement.compression)
@@ -124,6 +125,20 @@ def describe_exchanges(session: Session) -> list[str]:
     if any(axis in traffic.axes for traffic in plan.traffic):
         lines.append(
             "statistics of its batch, or the weight of its loss, at every step"
+        )
+    return lines
+
+
+def _describe_description(scheme: Scheme) -> list[str]:
+    """Returns lines for what the sums of `describe` reveal beyond counts and means."""
+    term, lines = get_description(scheme.model), []
+    if term.unfitted:
+        listing = _list_names(term.unfitted, "column")
+        lines.append(f"among these sums, the numbers of missing values of {listing}")
+    if term.quartiles:
+        lines.append(
+            "among these sums, counts that reveal the values near each quartile, as "
+            "means of at least a policy's `rows` neighbouring values"
         )
     return lines
 

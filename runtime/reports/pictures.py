@@ -110,8 +110,13 @@ def plot_survival(
             colour: dict[str, Any] = {"color": COLOURS[index % len(COLOURS)]}
             # Dashes tell the curves apart on a page that is printed in grey.
             dashes = LINE_STYLES[index % len(LINE_STYLES)]
-            ax.step(x, survival, where="post", linestyle=dashes, **colour)
-            ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
+            # If events fall between the times of the grid, steps would hold the curve
+            # too high until the next of these times. Straight lines join them instead.
+            has_steps = not any(row.get("events_in_gap") for row in rows)
+            style = "steps-post" if has_steps else "default"
+            ax.plot(x, survival, drawstyle=style, linestyle=dashes, **colour)
+            step: Any = "post" if has_steps else None
+            ax.fill_between(x, lower, upper, step=step, alpha=0.15, lw=0, **colour)
             at_risk = {row["time"]: row["at_risk"] for row in rows}
             # `beyond` is the number at risk to show for times after the curve's end. It
             # is 0 if every subject has had the event or has been censored (is no longer

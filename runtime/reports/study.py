@@ -8,6 +8,7 @@ A model's *main table* holds its chief result, such as a regression's coefficien
 
 import math
 from collections.abc import Iterator
+from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
 from functools import partial
 from typing import Any
 
@@ -33,6 +34,13 @@ REGRESSION_KEYS = {
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
 }
 SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
+TITLES = {
+    "medians": "Median survival",
+    "follow_up": "Median follow-up",
+    "log_rank": "Log-rank test",
+    "terms": "Wald tests of whole terms",
+    "proportionality": "Tests of proportional hazards",
+}
 
 
 def describe_findings(findings: Findings) -> Iterator[Section]:
@@ -48,7 +56,9 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
     if flow := tables.pop("flow", []):
         yield describe_flow(flow)
     if description := tables.pop("description", []):
-        yield _describe_cohort(description)
+        yield _describe_cohort(description, quartiles := tables.pop("quartiles", []))
+        if not all(map(_is_exact, quartiles)):
+            yield _describe_quartile_ranges(quartiles)
     if main and {"column", "coefficient"} <= main[0].keys() <= REGRESSION_KEYS:
         for name, rows in _group(main, "class").items():
             yield _describe_coefficients(rows, name, findings)
@@ -57,11 +67,10 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
     for name, records in tables.items():
         if name == "survival":
             yield _describe_survival(records, findings.columns.target)
-        elif name == "medians":
-            title = "Median survival within the curves, with its 95% CI"
-            yield Section(title, format_records(records, "not reached"))
-        elif name not in ("covariance", "references", "warnings"):
-            title = "Log-rank test" if name == "log_rank" else name.capitalize()
+        elif name in ("medians", "follow_up"):
+            yield _describe_medians(TITLES[name], records)
+        elif name not in ("covariance", "crude", "references", "warnings"):
+            title = TITLES.get(name, name.capitalize())
             yield Section(title, format_records(list(map(_spell_statistic, records))))
     if notes:
         yield Section("Notes", notes=[format_cell(row["note"]) for row in notes])
@@ -70,8 +79,11 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
 def _spell_statistic(record: dict[str, Any]) -> dict[str, Any]:
     """Formats a row of fit statistics for print, such as `aic` as `AIC`.
 
-    A row of any other table is returned unchanged.
+    The test of a term gets a rounded p-value. Any other row is returned unchanged.
     """
+    if {"term", "p_value"} <= record.keys():
+        cells = {key: x for key, x in record.items() if key != "p_value"}
+        return cells | {"p": _format_p_value(record["p_value"])}
     if record.keys() != {"statistic", "value"}:
         return record
     name, value = record["statistic"], record["value"]
@@ -116,15 +128,16 @@ def describe_flow(flow: Records) -> Section:
     return Section("Flow of rows", table, [note] if is_partial else [])
 
 
-def _describe_cohort(records: Records) -> Section:
+def _describe_cohort(records: Records, quartiles: Records) -> Section:
     """Returns the table of baseline characteristics, with a column for each group.
 
-    A numeric variable gets its mean and standard deviation, and each level (distinct
-    value) of a categorical one gets its count and percentage.
+    A numeric variable gets its mean and standard deviation, and any quartiles. Each
+    level (distinct value) of a categorical one gets its count and percentage.
     """
     groups = _group(records, "group")
     lines: dict[str, dict[Any, str]] = {}
     spreads: dict[str, float | None] = {}
+    by_column = _group(quartiles, "column")
     for row in records:
         label, cell = "rows, n", format_cell(row["rows"])
         if row["level"] is not None:
@@ -137,10 +150,43 @@ def _describe_cohort(records: Records) -> Section:
             spread = spreads.setdefault(label, deviation)
             cell = "{} ({})".format(*_round_alike([row["mean"], deviation], spread, 1))
         lines.setdefault(label, {})[row["group"]] = cell
+        if row["level"] is None and (own := by_column.pop(row["column"], None)):
+            label = f"{row['column']}, median (quartiles)"
+            lines[label] = _format_quartiles(own)
     table = [["", *groups]]
     for label, cells in lines.items():
         table.append([format_cell(label), *(cells.get(x, UNKNOWN) for x in groups)])
     return Section("Characteristics of the cohort", table)
+
+
+def _is_exact(quartile: dict[str, Any]) -> bool:
+    return bool(quartile["at_least"] == quartile["value"] == quartile["at_most"])
+
+
+def _format_quartiles(records: Records) -> dict[Any, str]:
+    """Returns each group's median and quartiles of one column, as one cell."""
+    cells = {}
+    for group, rows in _group(records, "group").items():
+        low, median, high = (row["value"] for row in rows)
+        text = "{} ({} to {})".format(*map(format_cell, (median, low, high)))
+        estimate = _format_interval(median, low, high, decimals=0) + "*"
+        cells[group] = text if all(map(_is_exact, rows)) else estimate
+    return cells
+
+
+def _describe_quartile_ranges(records: Records) -> Section:
+    """Returns the ranges that hold the quartiles which are not known exactly."""
+    table = [["column", "group", "lower quartile", "median", "upper quartile"]]
+    for name, own in _group(records, "column").items():
+        for group, rows in _group(own, "group").items():
+            if not all(map(_is_exact, rows)):
+                ranges = (_format_range(x["at_least"], x["at_most"]) for x in rows)
+                table.append([format_cell(name), group, *ranges])
+    note = (
+        "Under a policy, sites pool neighbouring values. The medians and quartiles "
+        "marked * are therefore estimates, and the exact ones lie in these ranges."
+    )
+    return Section("Ranges of the quartiles", table, [note])
 
 
 def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list[str]:
@@ -169,6 +215,50 @@ def _format_interval(
     return "{} ({} to {})".format(
         *_round_alike([value, low, high], high - low, decimals)
     )
+
+
+def _format_range(least: float | None, most: float | None) -> str:
+    """Formats a number of which only bounds may be known, with None for no bound.
+
+    Bounds that differ are rounded outwards, so that they still hold the number.
+
+    Example:
+        >>> [_format_range(*x) for x in [(63, 63), (1.2345, 1.4049), (None, 7.5)]]
+        ['63', '1.23 to 1.41', '7.5 or less']
+    """
+    if least == most:
+        return format_cell(least)
+    size = abs(least or most or 1) if least is None or most is None else most - least
+    unit = Decimal(10) ** min(math.floor(math.log10(size)) - 1, 0)
+    low, high = (
+        x is not None and f"{Decimal(f'{x:.15g}').quantize(unit, way).normalize():z,f}"
+        for x, way in ((least, ROUND_FLOOR), (most, ROUND_CEILING))
+    )
+    if low and high:
+        return f"{low} to {high}"
+    return f"{low} or more" if low else f"{high} or less"
+
+
+def _describe_medians(title: str, records: Records) -> Section:
+    """Returns each group's median survival or follow-up, and its range if inexact."""
+    lines = []
+    for row in records:
+        bounds = row["at_least"], row["at_most"]
+        line: dict[str, Any] = {
+            k: x for k, x in row.items() if k in ("group", "rows", "events")
+        }
+        median, is_exact = row["estimate"], bounds[0] == bounds[1]
+        if median is None or not is_exact:
+            median = "not reached" if median is None else float(f"{median:.3g}")
+        line |= {
+            "median": median,
+            "range": None if is_exact else _format_range(*bounds),
+        }
+        line["95% CI"] = _format_range(row.get("lower"), row.get("upper"))
+        lines.append({key: None if x == UNKNOWN else x for key, x in line.items()})
+    table = format_records(lines)
+    note = "A median with a range is an estimate, and the exact one lies in that range."
+    return Section(title, table, [note] * ("range" in table[0]))
 
 
 def _format_p_value(p: float | None) -> str:
@@ -213,7 +303,18 @@ def _describe_coefficients(
             # is never plotted.
             text = "" if rows[1:] else f"{ratio.removesuffix('_ratio')} {text}"
         table.append([format_cell(name), *numbers, text, p_value])
-    if not has_errors:
+    if crude := _group(findings.tables.get("crude", []), "class").get(class_name):
+        # The crude estimates take the place of the coefficients and their errors.
+        by_name = {row["column"]: row for row in crude}
+        table[0][1:4] = f"crude {heading}", "p", "adjusted" + " (95% CI)" * has_errors
+        for row, cells in zip(rows, table[1:], strict=True):
+            cells[1:3] = "reference" * (cells[3] == "reference"), ""
+            if (own := by_name.get(row["column"])) and own["coefficient"]:
+                cells[1] = _format_interval(*map(own.get, keys))
+                cells[2] = _format_p_value(own.get("p_value"))
+        table = table if has_errors else [[x[0], x[1], x[3]] for x in table]
+        heading = f"adjusted {heading}"
+    elif not has_errors:
         table = [row[:2] + row[3:4] if ratio else row[:2] for row in table]
     outcome = " = ".join(filter(None, [findings.columns.target, class_name]))
     draw = partial(plot_forest, estimates, heading, bool(ratio))

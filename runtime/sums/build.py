@@ -6,6 +6,7 @@ entry point for a run.
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,8 +25,9 @@ from diamond.dsl.vocabulary.sums import (
     Linear,
     Logistic,
     Poisson,
+    Regression,
     get_also,
-    get_terms,
+    get_description,
 )
 from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.sums.joined import join_sums
@@ -35,6 +37,7 @@ from diamond.runtime.sums.models.factors import factors
 from diamond.runtime.sums.models.kaplan_meier import kaplan_meier
 from diamond.runtime.sums.models.kmeans import kmeans
 from diamond.runtime.sums.regressions.cox import cox
+from diamond.runtime.sums.regressions.crude import fit_crude
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.sums.regressions.regression import regression
 from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, Sums, SumsFactory
@@ -97,28 +100,47 @@ def sums(
 
 
 def _make_built_in(
-    model: Any, columns: Columns, tolerance: float, rules: Rules = CURRENT
+    model: Any,
+    columns: Columns,
+    tolerance: float,
+    rules: Rules,
+    unfitted: tuple[str, ...],
 ) -> Sums:
     """Builds a built-in model, with any transforms of its features.
 
     The model's setting `terms` lists the transforms, such as logarithms and splines.
+    A regression leaves out the `unfitted` columns, which are only described.
     """
-    make = MODELS[type(model)]
+    make: Any = MODELS[type(model)]
+    if isinstance(model, KaplanMeier):
+        return kaplan_meier(model, columns, tolerance, unfitted)
+    if not isinstance(model, Regression):
+        return MODELS[type(model)](model, columns, tolerance)
     if make is regression and rules.keeps_rough_errors:
         make = partial(regression, refines_errors=False)
-    if not (terms := get_terms(model)):
-        return make(model, columns, tolerance)
-    design = Design(terms, columns)
-    return design.adapt(make(model, design.columns, tolerance))
+    design = Design(model.terms, columns, unfitted)
+    is_derived = bool(model.terms or unfitted)
+    fitted = design.columns if is_derived else columns
+    main: Sums = make(model, fitted, tolerance, terms=design.terms)
+    if model.crude and design.variables:
+        # These settings ask for a closing pass whose results a crude fit does not show.
+        unwanted: Any = {"auroc": False, "proportionality": None}
+        alone = replace(
+            model, **{k: x for k, x in unwanted.items() if hasattr(model, k)}
+        )
+        crude = fit_crude(design, lambda own: make(alone, own, tolerance))
+        main = join_sums(main, "crude", crude)
+    return design.adapt(main) if is_derived else main
 
 
 def make_sums(scheme: Scheme, columns: Columns, rules: Rules = CURRENT) -> Sums:
     """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
-        main = _make_built_in(model, columns, tolerance, rules)
+        unfitted = get_description(model).unfitted
+        main = _make_built_in(model, columns, tolerance, rules, unfitted)
         for part in get_also(model):
-            other = _make_built_in(part, columns, tolerance, rules)
+            other = _make_built_in(part, columns, tolerance, rules, unfitted)
             main = join_sums(main, term_name(part), other)
         return main
     algorithm = model.make_sums(columns)

@@ -68,6 +68,7 @@ def join_sums(main: Sums, name: str, other: Sums) -> Sums:
         statistics=statistics,
         update=update,
         done=lambda _, params: bool(params[done_key].all()),
+        max_passes=main.max_passes and max(main.max_passes, other.max_passes or 0),
         needs_whole_site=needs_whole_site,
         tabulate_more=tabulate_more,
     )

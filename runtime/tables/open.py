@@ -59,6 +59,7 @@ from diamond.runtime.tables.rows.layout import (
     choose_columns,
     count_row_bytes,
     is_unnamed,
+    list_unfitted,
 )
 from diamond.runtime.tables.rows.levels import (
     Declaration,
@@ -265,6 +266,8 @@ class ScannedTable(NamedTuple):
         check_stats(stats, self.config, self.layout, self.limit)
         has_codes = self.limit == MAX_CODES
         encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
+        unfitted = list_unfitted(self.layout, self.options.model)
+        encoder = encoder._replace(unfitted=unfitted)
         reader = ExampleReader(
             self.blocks, encoder, self.split, self.options, self.reading, self.roles
         )

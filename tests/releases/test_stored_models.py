@@ -76,8 +76,15 @@ def test_a_chat_model_answers_without_its_folder(copy_feature, capsys):
 
 
 def select_findings(result):
-    """Returns the numbers of a study's result. Its notes may be reworded."""
+    """Returns the numbers of a study's result. Its notes may be reworded.
+
+    The release rounded the lower end of a median's interval up, which was a fault.
+    """
     tables = {name: x for name, x in result["tables"].items() if name != "notes"}
+    tables["medians"] = [
+        {key: x for key, x in row.items() if key != "lower"}
+        for row in tables["medians"]
+    ]
     return {key: result[key] for key in ("steps", "loss", "table")} | {"tables": tables}
 
 

@@ -60,10 +60,13 @@ def report(run: Path, to: Path, table: str | None) -> None:
     `survival` has the curves of `kaplan_meier`.
 
     A model may also have the tables `references` (the baseline values of categorical
-    columns), `notes` (remarks on the method), `warnings`, and the `medians` and
-    `log_rank` of `kaplan_meier`. If one dataset is split into simulated sites, `flow`
-    counts the rows that a filter or missing values excluded beforehand under the site
-    `none`.
+    columns), `notes` (remarks on the method), `warnings`, a regression's `crude`
+    estimates and tests of whole `terms`, the `proportionality` tests of `cox`, the
+    `quartiles` of `describe`, and the `medians`, `follow_up` and `log_rank` of
+    `kaplan_meier`.
+
+    If one dataset is split into simulated sites, `flow` counts the rows that a filter
+    or missing values excluded beforehand under the site `none`.
 
     The page says how many bytes were sent. For a run on the mesh engine, that is
     computed from the scheme. Otherwise it is measured: the actor engine's launcher and

@@ -6,18 +6,18 @@ from them, which is more accurate than deriving variances from raw squares. A *l
 one of the values of a categorical column. Each level and each class of the target
 becomes a column of 0 and 1, whose mean is a share of the rows. So does the table's
 `event` column, if it has one, which says whether a subject had an outcome such as
-death.
+death. A column that the setting `unfitted` names may lack values, and gets one more
+column of 0 and 1 that marks those rows.
 """
-
-from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import Describe
 from diamond.runtime.data.dataset import EVENT
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.moments import Array
+from diamond.runtime.sums.joined import join_sums
+from diamond.runtime.sums.models.groups import MISSING, Groups, find_groups
+from diamond.runtime.sums.models.quartiles import quartiles
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.tasks.sums_contract import (
@@ -28,7 +28,6 @@ from diamond.runtime.tasks.sums_contract import (
     Sums,
 )
 
-MAX_GROUPS = 100
 _NOTES = (
     "The mean time includes censored rows: it describes follow-up, and not survival.",
     "In the description, shares, means and standard deviations are weighted. Counts "
@@ -36,45 +35,14 @@ _NOTES = (
 )
 
 
-class Groups(NamedTuple):
-    """The groups into which the column `by` divides the rows, one for each level.
-
-    Without `by`, all rows form a single group, whose name is None.
-    """
-
-    names: tuple[str | None, ...]
-    mark: Callable[[StudyRows], Array]  # bool[groups, rows]
-    column: str = ""
-
-
-def find_groups(by: str | None, columns: Columns) -> Groups:
-    """Returns the groups, or raises `ValueError` if `by` names no suitable column."""
-    if by is None:
-        return Groups((None,), lambda rows: np.ones((1, len(rows.x)), bool))
-    levels = {name: values for name, values in columns.categories.items() if values}
-    levels |= {columns.target: columns.classes} if columns.classes else {}
-    if len(matches := select_columns([by], list(levels))) != 1:
-        raise ValueError(
-            f"`by` names `{by}`, but the columns with levels are "
-            f"{moments.name_columns(levels) or 'none'}: name one of them, or add it to "
-            "`categories`"
-        )
-    if len(names := levels[column := matches[0]]) > MAX_GROUPS:
-        raise ValueError(
-            f"`by = {by}` makes {len(names):,} groups, and the limit is {MAX_GROUPS}: "
-            "name a column with fewer levels"
-        )
-    if column not in columns.categories:
-        indices = np.arange(len(names))[:, None]
-        return Groups(names, lambda rows: rows.y == indices, column)
-    variable = Design((), columns).variables[column]
-    return Groups(names, lambda rows: np.array(variable.compute(rows.x), bool), column)
-
-
 def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
-    """Builds the model that computes descriptive statistics in two passes."""
-    model = _Description(columns, term.by)
-    return Sums(
+    """Builds the model that computes descriptive statistics in two passes.
+
+    Quartiles take further passes. This raises `ValueError` for an unknown column.
+    """
+    groups = find_groups(term.by, columns, term.unfitted)
+    model = _Description(columns, groups, term.unfitted)
+    sums = Sums(
         model.init,
         model.statistics,
         model.update,
@@ -83,6 +51,9 @@ def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
         tabulate=model.tabulate,
         tabulate_more=model.tabulate_more,
     )
+    if term.quartiles:
+        return join_sums(sums, "quartiles", quartiles(columns, groups))
+    return sums
 
 
 class _Description:
@@ -92,17 +63,34 @@ class _Description:
     one level of a categorical column.
     """
 
-    def __init__(self, columns: Columns, by: str | None) -> None:
-        self.columns, self.groups = columns, find_groups(by, columns)
-        self.names = list(dict.fromkeys([None, *self.groups.names]))
+    def __init__(
+        self, columns: Columns, groups: Groups, unfitted: tuple[str, ...]
+    ) -> None:
+        self.columns, self.groups, self.names = columns, groups, groups.names_with_all
+        variables = Design((), columns).variables
+        if unknown := [x for x in unfitted if not select_columns([x], variables)]:
+            raise ValueError(
+                f"`unfitted` names `{unknown[0]}`, but the table's columns are "
+                f"{moments.name_columns(variables) or 'none'}: add it to `inputs` or "
+                "`categories`"
+            )
+        self.unfitted = {x: variables[x] for x in select_columns(unfitted, variables)}
         # The column and the level of each line. The first line has neither, and counts
         # the rows of the group.
         self.lines: list[tuple[str | None, str | None]] = [(None, None)]
-        for name, variable in Design((), columns).variables.items():
+        for name, variable in variables.items():
             self.lines += [(name, level) for level in variable.levels or [None]]
         self.lines += [(columns.target, level) for level in columns.classes or [None]]
+        self.lines += [(name, MISSING) for name in self.unfitted]
         self.lines.append(("events", ""))
         self.is_number = np.array([level is None for _, level in self.lines])
+        # For each line of a column that may lack values, this has the line that counts
+        # the rows without one.
+        self.gap_lines = {
+            i: self.lines.index((name, MISSING))
+            for i, (name, level) in enumerate(self.lines)
+            if name in self.unfitted and level != MISSING
+        }
 
     def init(self, seed: int) -> Arrays:
         shape = len(self.names), len(self.lines)
@@ -116,21 +104,29 @@ class _Description:
         if classes := self.columns.classes:
             y = y[:, None] == np.arange(len(classes))
         events = rows.roles.get(EVENT, np.zeros(len(x)))
-        values = np.column_stack([np.ones(len(x)), shift + scale * x, y, events])
+        gaps = (variable.mark_gaps(x) for variable in self.unfitted.values())
+        values = np.column_stack([np.ones(len(x)), shift + scale * x, y, *gaps, events])
+        is_known = np.ones(values.shape, bool)
+        for line, gap_line in self.gap_lines.items():
+            is_known[:, line] = values[:, gap_line] == 0
+        values[~is_known] = 0
         has_weight = weights > 0
         members = [has_weight, *(self.groups.mark(rows) & has_weight)]
         counts, sums, squares = np.zeros((3, *params["mean"].shape))
         for k, mean in enumerate(params["mean"]):
-            own, weight = values[members[k]], weights[members[k]]
-            counts[k] = np.where(self.is_number, len(own), own.sum(0))
-            sums[k], squares[k] = weight @ own, weight @ (own - mean) ** 2
+            own, known, weight = (a[members[k]] for a in (values, is_known, weights))
+            counts[k] = np.where(self.is_number, known.sum(0), own.sum(0))
+            sums[k], squares[k] = weight @ own, weight @ ((own - mean) * known) ** 2
         is_weighted = not np.allclose(weights[has_weight], 1)
         notes = np.array([EVENT in rows.roles, is_weighted], float)
         return {"rows": counts, "sums": sums, "squares": squares, "notes": notes}
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
         weight = totals["sums"][:, 0]
-        divisor = np.where(weight > 0, weight, 1)[:, None]
+        divisor = np.repeat(weight[:, None], len(self.lines), 1)
+        for line, gap_line in self.gap_lines.items():
+            divisor[:, line] -= totals["sums"][:, gap_line]
+        divisor[divisor <= 0] = 1
         mean, variance = totals["sums"] / divisor, totals["squares"] / divisor
         return {
             "rows": totals["rows"].round(),
@@ -143,7 +139,11 @@ class _Description:
 
     def tabulate(self, params: Arrays) -> Records:
         table, (has_events, _) = [], params["notes"]
-        for i, (column, level) in enumerate(self.lines[: None if has_events else -1]):
+        lines = list(enumerate(self.lines[: None if has_events else -1]))
+        # The count of a column's missing values is moved up to its other lines.
+        places = {gap_line: line for line, gap_line in self.gap_lines.items()}
+        lines.sort(key=lambda line: places.get(line[0], line[0]))
+        for i, (column, level) in lines:
             # The column that defines the groups is constant within each, so it gets no
             # line. If the data has no target, the target's name is "", and that line is
             # skipped too.
@@ -154,7 +154,9 @@ class _Description:
                 cells = dict.fromkeys(("share", "mean", "standard_deviation"))
                 if column is None:
                     cells["share"] = float(params["weight"][k] / params["weight"][0])
-                else:
+                elif i not in self.gap_lines or (
+                    params["rows"][k, self.gap_lines[i]] < params["rows"][k, 0]
+                ):
                     cells["mean" if level is None else "share"] = mean
                 if cells["mean"] is not None and rows > 1 and params["passes"] > 1:
                     variance = params["variance"][k, i] * rows / (rows - 1)
@@ -166,4 +168,9 @@ class _Description:
 
     def tabulate_more(self, params: Arrays) -> dict[str, Records]:
         notes = [{"note": _NOTES[i]} for i in np.flatnonzero(params["notes"])]
+        if self.unfitted:
+            note = (
+                "A column with missing values is described by the rows that have one."
+            )
+            notes.append({"note": note})
         return {"description": self.tabulate(params), "notes": notes}

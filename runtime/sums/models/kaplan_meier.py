@@ -14,6 +14,10 @@ bins until each count is 0 or large enough (`training/evaluation/bins.py`). With
 gap, the order of events and censoring is unknown, so a row that is censored there
 counts as half a row at risk of the gap's events, as in an actuarial life table.
 
+The counts may leave a median uncertain, so it comes with a range that is sure to hold
+the median of the exact times. The *median follow-up* is the median of the curve in
+which events and censored rows have changed places (the reverse Kaplan-Meier method).
+
 The log-rank test asks whether the groups of rows that the setting `by` defines have the
 same survival. It is *stratified* by site, which means that it compares only rows of the
 same site. Each site can therefore use its exact times without sending them. For the
@@ -23,12 +27,13 @@ covariance.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import KaplanMeier
 from diamond.runtime.data.dataset import EVENT
-from diamond.runtime.sums.models.describe import Groups, find_groups
+from diamond.runtime.sums.models.groups import Groups, find_groups
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions import inference
 from diamond.runtime.sums.regressions.risk_sets import sort_by_time
@@ -42,11 +47,16 @@ from diamond.runtime.tasks.sums_contract import (
 from diamond.runtime.training.evaluation.bins import pool_counts
 
 
-def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:
-    """Builds the model, which needs one pass over the rows."""
+def kaplan_meier(
+    term: KaplanMeier,
+    columns: Columns,
+    tolerance: float,
+    unfitted: tuple[str, ...] = (),
+) -> Sums:
+    """Builds the model, which needs one pass. `unfitted` columns may lack values."""
     count = int(round(term.until / term.every, 9)) + 1
     times = [float(f"{k * term.every:.15g}") for k in range(count)]
-    model = _Curves(times, find_groups(term.by, columns))
+    model = _Curves(times, find_groups(term.by, columns, unfitted))
     return Sums(
         model.init,
         model.statistics,
@@ -96,35 +106,78 @@ class _Curves:
     def tabulate_more(self, params: Arrays) -> dict[str, Records]:
         curves: Records = []
         medians: Records = []
+        slack = round(float(params["slack"]))
         for name, counts in zip(self.groups.names, params["counts"], strict=True):
             if not (curve := _tabulate_curve(self.times, counts, params["slack"])):
                 continue
             label = {"group": name, "by": self.groups.column}
             curves += [label | row for row in curve]
             sizes = {"rows": int(counts.sum()), "events": int(counts[1].sum())}
-            median = {"median": _find_median(curve, "survival")}
-            bounds = {key: _find_median(curve, key) for key in ("lower", "upper")}
-            medians.append({**label, **sizes, **median, **bounds})
+            interval = self._find_interval(curve, counts, slack)
+            medians.append(
+                label | sizes | interval | self._estimate_median(counts, slack)
+            )
         test = _test_log_rank(params["excess"], params["covariance"])
         notes = [{"note": note} for note in self._iter_notes(params, bool(test))]
         return {
             "survival": curves,
             "medians": medians,
+            "follow_up": self._tabulate_follow_up(params["counts"], slack),
             "log_rank": test,
             "notes": notes,
         }
+
+    def _find_interval(
+        self, curve: Records, counts: Array, slack: int
+    ) -> dict[str, Any]:
+        """Returns a group's median on the grid, with its confidence interval."""
+        median, lower, upper = (
+            _find_median(curve, key) for key in ("survival", "lower", "upper")
+        )
+        if slack or counts[:, 1:-1:2].any():
+            # The lower curve is known only on the grid, and may have reached a half at
+            # any time since the one before. The interval must also hold every median
+            # that the exact times can have.
+            least, most = _bound_median(self.times, counts, slack)
+            lower, upper = max(min(lower - self.times[1], least), 0), max(upper, most)
+        return _drop_infinite(median=median, lower=lower, upper=upper)
+
+    def _estimate_median(self, counts: Array, slack: int) -> dict[str, Any]:
+        """Returns an estimate of the exact times' median, and a range that holds it."""
+        least, most = _bound_median(self.times, counts, slack)
+        curve = _tabulate_curve(self.times, counts, np.zeros(()))
+        falls, times = ([row[key] for row in curve] for key in ("survival", "time"))
+        estimate = np.interp(-0.5, np.negative(falls), times, right=np.inf)
+        if least == most or estimate < np.inf:
+            estimate = np.clip(estimate, least, most)
+        return _drop_infinite(estimate=estimate, at_least=least, at_most=most)
+
+    def _tabulate_follow_up(self, counts: Array, slack: int) -> Records:
+        """Returns the median follow-up of all rows, and that of each group."""
+        parts: dict[str | None, Any] = {
+            None: (counts.sum(0), slack * np.count_nonzero(counts.any((1, 2))))
+        }
+        parts |= {k: (x, slack) for k, x in zip(self.groups.names, counts, strict=True)}
+        return [
+            {"group": name, "by": self.groups.column}
+            | self._estimate_median(own[::-1], own_slack)
+            for name, (own, own_slack) in parts.items()
+            if own.any()
+        ]
 
     def _iter_notes(self, params: Arrays, has_test: bool) -> Iterator[str]:
         if not params["counts"][:, 1].any():
             yield "No row has had the event. Check `event` and `event_class`."
         yield (
-            f"Survival curves end by {self.times[-1]:g}, and a later median is not "
-            "shown. Their intervals are Greenwood's, on the logarithmic scale."
+            f"Survival curves end by {self.times[-1]:g}. Their intervals are "
+            "Greenwood's, on the logarithmic scale. The median follow-up is that of "
+            "the reverse Kaplan-Meier curve."
         )
         if params["counts"][..., 1:-1:2].any():
             yield (
                 f"Some times lie between the multiples of {self.times[1]:g}, so the "
-                "curves are those of a life table, and medians are rounded up."
+                "curves are those of a life table, and the interval of a median is "
+                "rounded outwards. A smaller `every` narrows it."
             )
         if params["slack"]:
             yield (
@@ -169,6 +222,7 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
             "time": times[i // 2],
             "at_risk": int(at_risk[i]),
             "events": int(events[gap : i + 1].sum()),
+            "events_in_gap": int(events[gap:i].sum()),
             "censored": int(censored[gap : i + 1].sum()),
             "survival": float(survival[i]),
             "lower": float(survival[i] / factor[i]) if survival[i] else None,
@@ -179,8 +233,13 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
     ]
 
 
-def _find_median(curve: Records, key: str) -> float | None:
-    """Returns the first time at which a curve is at most 0.5, or None if it never is.
+def _drop_infinite(**times: float) -> dict[str, Any]:
+    """Returns the times as cells, with None for one that is never reached."""
+    return {key: float(x) if x < np.inf else None for key, x in times.items()}
+
+
+def _find_median(curve: Records, key: str) -> float:
+    """Returns the first time at which a curve is at most 0.5, or else infinity.
 
     If the curve is exactly 0.5 for a while and then falls, the result is halfway
     between the time at which it reaches 0.5 and the time at which it falls.
@@ -188,7 +247,38 @@ def _find_median(curve: Records, key: str) -> float | None:
     points = [(row["time"], row[key]) for row in curve if row[key] is not None]
     reached = [time for time, value in points if value < 0.5 + 1e-9]
     passed = [time for time, value in points if value < 0.5 - 1e-9]
-    return (reached[0] + (passed or reached)[0]) / 2 if reached else None
+    return float(reached[0] + (passed or reached)[0]) / 2 if reached else np.inf
+
+
+def _bound_median(times: list[float], counts: Array, slack: int) -> tuple[float, float]:
+    """Returns the least and the greatest median that the exact times can have.
+
+    The events are taken one by one, in the order of time. The counts tell between which
+    bins each lies, and so how many rows can have been censored before it. The most and
+    the fewest such rows give a lowest and a highest curve. Infinity stands for a median
+    that is not reached.
+    """
+    censored, events = counts.cumsum(1)
+    ranks = np.arange(1, events[-1] + 1)
+    first = np.searchsorted(events, ranks - slack)
+    last = np.minimum(np.searchsorted(events, ranks + slack), len(events) - 1)
+    # A row that is censored at the very time of an event is still at risk of it. One
+    # that is censored in the same gap, which has an odd index, may not be.
+    before = np.r_[0, censored]
+    fewest, most = before[first] - slack, before[last + last % 2] + slack
+    starts, ends = np.array(times)[first // 2], np.r_[times, np.inf][(last + 1) // 2]
+
+    def find_halves(gone: Array, moments: Array) -> Array:
+        """Returns when a curve reaches a half, and when it falls below a half."""
+        at_risk = counts.sum() - (ranks - 1) - gone.clip(0, censored[-1])
+        curve = np.cumprod(1 - 1 / at_risk)
+        places = np.searchsorted(-curve, [-0.5 - 1e-9, -0.5 + 1e-9])
+        return np.asarray(np.r_[moments, np.inf][places])
+
+    early, late = find_halves(most, starts), find_halves(fewest, ends)
+    # As in `_find_median`, the median lies halfway between the two times. If the curve
+    # may never fall below a half, the median may be the first of them.
+    return early.mean() if late[1] < np.inf else early[0], late.mean()
 
 
 def _sum_log_rank(rows: StudyRows, members: Array) -> Arrays:

@@ -3,7 +3,8 @@
 Robust standard errors stay valid if the model is wrong about the variance of the rows,
 and clustered ones also if rows are correlated. They and the AUROC, the area under the
 ROC curve, need the final coefficients, so their sums are taken once the regression has
-converged. Both kinds of errors come from the sandwich estimator:
+converged. So are those of a Cox model's test of proportional hazards
+(`proportionality.py`). Both kinds of errors come from the sandwich estimator:
 
     covariance = factor * H^-1 (sum_g s_g s_g^T) H^-1
 
@@ -28,6 +29,10 @@ from diamond.runtime.sums.regressions.linear_model import (
     count_coefficients,
 )
 from diamond.runtime.sums.regressions.newton import unpack_hessian
+from diamond.runtime.sums.regressions.proportionality import (
+    make_zero_trends,
+    sum_trends,
+)
 from diamond.runtime.tasks.sums_contract import Arrays, StudyRows, Sums
 from diamond.runtime.training.engine import FitError
 from diamond.runtime.training.evaluation.bins import (
@@ -45,7 +50,9 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
     """
     is_robust = model.term.errors != "classical"
     has_auroc = getattr(model.term, "auroc", False)
-    if not (is_robust or has_auroc):
+    has_test = getattr(model.term, "proportionality", None)
+    trends = make_zero_trends(model) if has_test else {}
+    if not (is_robust or has_auroc or trends):
         return sums
     state: Arrays = {k: np.zeros(()) for k in ("is_closed", "clusters", "log_odds")}
     # The AUROC is computed from histograms of the rows' scores, or linear predictors,
@@ -60,12 +67,14 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
             totals["clusters"] = np.array(gradients.shape[1], float)
         if has_auroc:
             totals["binned_scores"] = _count_scores(model, params, rows)
+        if trends:
+            totals |= sum_trends(model, params, rows)
         return totals
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
         if not params["is_done"]:
             return params | sums.update(params, totals)
-        after = params | {"is_closed": np.ones(())}
+        after = params | {"is_closed": np.ones(())} | {k: totals[k] for k in trends}
         if is_robust:
             after |= _find_sandwich(model, params, totals)
         if has_auroc:
@@ -81,7 +90,7 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
         return bool(is_whole and params["is_done"]) or sums.needs_whole_site(params)
 
     return sums._replace(
-        init=lambda seed: sums.init(seed) | state,
+        init=lambda seed: sums.init(seed) | state | trends,
         statistics=statistics,
         update=update,
         done=lambda _, params: bool(params["is_closed"]),

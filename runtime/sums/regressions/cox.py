@@ -16,7 +16,7 @@ triangle of the Hessian. The model has no intercept, but its arrays keep an unus
 for one, so that `newton.py` can treat it like any other regression.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -46,15 +46,22 @@ MAX_OVERFLOWS = 12
 _COUNTS = ("num_rows", "num_events", "sites_without_events", "weighted_sites")
 
 
-def cox(term: Cox, columns: Columns, tolerance: float) -> Sums:
+def cox(
+    term: Cox,
+    columns: Columns,
+    tolerance: float,
+    terms: Mapping[str, Sequence[int]] = {},
+) -> Sums:
     """Builds the Cox model, whose update also guards against diverging coefficients.
 
     If `exp(offset + x W)` overflows for some row after a Newton step, that step is
     shortened. The fit raises `FitError` if this happens more than `MAX_OVERFLOWS`
     times, or if the likelihood has become flat along a coefficient. Both are signs that
-    a coefficient has no finite estimate.
+    a coefficient has no finite estimate. `terms` has the indices of the features that
+    are tested together.
     """
     model = _Hazards(term, columns)
+    model.terms = terms
     solver = newton.Newton(model, tolerance)
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
@@ -171,12 +178,20 @@ class _Hazards(LinearModel):
         }
 
     def iter_notes(self, params: Arrays) -> Iterator[str]:
+        test = "are not tested."
+        if transform := self.term.proportionality:
+            time = "time" if transform == "identity" else "the logarithm of time"
+            test = f"are tested against a trend in {time}: a small p disputes them."
         yield (
             "The Cox model is stratified by site, with Efron's method for ties. "
-            "Proportional hazards are not tested."
+            f"Proportional hazards {test}"
         )
         if self.term.errors != "classical":
-            yield "The likelihood ratio test and AIC take rows as independent cases."
+            tests = ", the tests of proportional hazards" * bool(transform)
+            yield (
+                f"The likelihood ratio test{tests} and AIC take rows as independent "
+                "cases."
+            )
         elif params["weighted_sites"]:
             yield "A weight counts as so many cases. Others need `errors = robust`."
         if count := params["sites_without_events"]:

@@ -47,6 +47,11 @@ class Variable(NamedTuple):
     # holds enough rows to hide an individual.
     supports: Sequence[tuple[float, float]] = ()
 
+    def mark_gaps(self, x: Any) -> Any:
+        """Returns which rows have no value: NaN for a number, or none of the levels."""
+        vectors = self.compute(x)
+        return sum(vectors) == 0 if self.levels else np.isnan(vectors[0])
+
     def drop_reference(self) -> "Variable":
         """Returns the variable without the feature of its reference level, if any."""
         start = 1 if self.levels else 0
@@ -60,15 +65,22 @@ class Design:
         columns: The names of the derived features. Numeric features come first, then
             interactions, then the one-hot features of categorical columns.
         variables: The features that stand for each column of the table, by its name.
+            The columns that match a name in `unfitted` are left out.
         interactions: The variables that each interaction multiplies.
+        terms: The indices of the derived features of each column and each interaction.
 
     Raises:
         ValueError: If a term does not suit the columns.
     """
 
-    def __init__(self, terms: Sequence[Transform], columns: Columns) -> None:
+    def __init__(
+        self, terms: Sequence[Transform], columns: Columns, unfitted: Sequence[str] = ()
+    ) -> None:
         plain = _list_variables(columns)
-        self.variables = dict(plain)
+        skipped = select_columns(unfitted, plain)
+        self.variables = {name: v for name, v in plain.items() if name not in skipped}
+        if skipped and not self.variables:
+            raise ValueError("`unfitted` names all columns: leave one to the model")
         for term in terms:
             if isinstance(term, Interaction):
                 continue
@@ -82,19 +94,30 @@ class Design:
                 raise ValueError(f"`terms` transforms `{name}` twice: remove one")
             make = _TRANSFORMS[type(term)]
             self.variables[name] = make(term, name, columns.features.index(name))
-        self.interactions = [
-            [self.variables[self._find(name)] for name in term.columns]
+        crossed = [
+            [*map(self._find, term.columns)]
             for term in terms
             if isinstance(term, Interaction)
         ]
+        self.interactions = [[self.variables[x] for x in names] for names in crossed]
         categories = {name: v for name, v in self.variables.items() if v.levels}
+        numbers = {name: v for name, v in self.variables.items() if not v.levels}
         self._parts = [
-            *(v for v in self.variables.values() if not v.levels),
+            *numbers.values(),
             *map(_multiply, self.interactions),
             *categories.values(),
         ]
+        ends = itertools.accumulate((len(v.features) for v in self._parts), initial=0)
+        spans = itertools.starmap(range, itertools.pairwise(ends))
+        names = *numbers, *map(":".join, crossed), *categories
+        self.terms = dict(zip(names, spans, strict=True))
+        features = tuple(name for part in self._parts for name in part.features)
+        # Only a model without `terms` may have standardized columns, so the derived
+        # features are then some of the table's own.
+        if skipped and columns.shifts:
+            columns = take_features(columns, [*map(columns.features.index, features)])
         self.columns = columns._replace(
-            features=tuple(name for part in self._parts for name in part.features),
+            features=features,
             categories={name: v.levels for name, v in categories.items()},
         )
 
@@ -123,9 +146,24 @@ class Design:
             raise ValueError(
                 f"`terms` names `{name}`, but the model's columns are "
                 f"{name_columns(self.variables) or 'none'}: name one of them, or add "
-                "it to `inputs` or `categories`"
+                "it to `inputs` or `categories` and not to `unfitted`"
             )
         return matches[0]
+
+
+def take_features(columns: Columns, indices: Sequence[int]) -> Columns:
+    """Returns the columns with only some features, which split no category."""
+    kept: dict[str, Any] = {
+        key: values and tuple(values[i] for i in indices)
+        for key, values in columns._asdict().items()
+        if key in ("features", "shifts", "scales")
+    }
+    categories = {
+        name: levels
+        for name, levels in columns.categories.items()
+        if levels and f"{name}={levels[0]}" in kept["features"]
+    }
+    return columns._replace(categories=categories, **kept)
 
 
 def _list_variables(columns: Columns) -> dict[str, Variable]:

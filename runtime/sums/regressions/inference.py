@@ -60,6 +60,43 @@ def tabulate_coefficients(
     return make_table(names, values)
 
 
+def compute_joint_test(
+    combinations: Array,
+    estimates: Array,
+    covariance: Array,
+    sizes: Array,
+    freedom: float = math.inf,
+) -> dict[str, Any]:
+    """Tests whether several linear combinations of normal estimates are all zero.
+
+    Args:
+        combinations: A row of factors for each combination.
+        estimates: The estimates.
+        covariance: Their covariance matrix.
+        sizes: For each estimate, a variance against which one that is only rounding
+            error can be told. If a combination has such a variance, there is no test,
+            and the statistic and the p-value are None.
+        freedom: The residual degrees of freedom, for an F test. The default gives the
+            chi-squared test.
+    """
+    from scipy import special
+
+    # Any combinations that span the same space give the same test. Orthonormal ones
+    # lose no digits if the columns are nearly collinear.
+    scales = np.sqrt(np.where(sizes > 0, sizes, 1))
+    axes = np.linalg.qr((combinations * scales).T).Q.T / scales
+    variances, vectors = np.linalg.eigh(axes @ covariance @ axes.T)
+    count, statistic, p_value = len(axes), None, None
+    if variances.min() > 1e-11:
+        statistic = float(np.sum((vectors.T @ axes @ estimates) ** 2 / variances))
+        p_value = float(special.chdtrc(count, statistic))
+        if freedom < math.inf:
+            statistic /= count
+            p_value = float(special.fdtrc(count, freedom, statistic))
+    name = "F" if freedom < math.inf else "chi_squared"
+    return {name: statistic, "degrees_of_freedom": count, "p_value": p_value}
+
+
 def tabulate_covariance(names: Sequence[str], covariance: Array) -> Records:
     """Returns a record for each pair of the coefficients that have a variance."""
     used = np.flatnonzero(np.diag(covariance) > 0).tolist()

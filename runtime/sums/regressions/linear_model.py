@@ -20,7 +20,7 @@ others.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -78,6 +78,9 @@ class LinearModel(ABC):
     classes: tuple[str, ...] = ()
     # This names the exponential of a coefficient, such as `odds_ratio`.
     ratio: str | None = None
+    # These are the indices of the features that are tested together, such as the levels
+    # of one category, by the name of their *term*.
+    terms: Mapping[str, Sequence[int]] = {}
 
     def __init__(self, term: Any, columns: Columns) -> None:
         self.term, self.columns = term, columns

@@ -17,6 +17,7 @@ from diamond.runtime.sums.regressions.linear_model import (
     count_coefficients,
     is_whitened,
 )
+from diamond.runtime.sums.regressions.proportionality import tabulate_trends
 from diamond.runtime.tasks.sums_contract import Arrays, Records
 
 FEW_CLUSTERS = 30
@@ -28,11 +29,6 @@ MAX_COVARIANCE_SIDE = 300
 
 def tabulate(model: LinearModel, params: Arrays) -> Records:
     """Returns the table of coefficients, with a record for each class and column."""
-    freedom = math.inf
-    if model.is_least_squares:
-        freedom = max(float(params["num_rows"]) - count_coefficients(params), 0)
-        if model.term.errors == "clustered":
-            freedom = float(params["clusters"]) - 1
     coefficients, table = model.find_coefficients(params), []
     # The class with which the others are compared, the `baseline`, has only
     # coefficients of zero, and is left out.
@@ -42,7 +38,7 @@ def tabulate(model: LinearModel, params: Arrays) -> Records:
             coefficients[:, k],
             None if model.l2 else params["errors"][:, k] * _has_errors(model, params),
             ratio=None if model.l2 else model.ratio,
-            freedom=freedom,
+            freedom=_count_freedom(model, params),
         )
         label = {"class": model.classes[k]} if model.classes else {}
         table += [label | row for row in records[0 if model.has_intercept else 1 :]]
@@ -50,7 +46,7 @@ def tabulate(model: LinearModel, params: Arrays) -> Records:
 
 
 def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
-    """Returns the tables of notes, reference levels, fit and covariance, by name.
+    """Returns the tables of notes, reference levels, tests, fit and covariance.
 
     A *reference level* is the value of a categorical column with which its other values
     are compared. An unfinished fit has only the notes and the reference levels. The
@@ -66,6 +62,10 @@ def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
     ]
     if not params["is_done"] or not params["num_rows"]:
         return tables
+    if _has_errors(model, params) and not model.l2:
+        tables["terms"] = _test_terms(model, params)
+    if "trend_hessians" in params and params["is_closed"]:
+        tables["proportionality"] = tabulate_trends(model, params)
     tables["fit"] = inference.tabulate_statistics(_measure_fit(model, params))
     is_small = params["errors"].size <= MAX_COVARIANCE_SIDE
     if is_small and _has_errors(model, params) and not model.l2:
@@ -77,6 +77,35 @@ def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
         covariance = matrix @ moments.unpack_gram(params["covariance"]) @ matrix.T
         tables["covariance"] = inference.tabulate_covariance(names, covariance)
     return tables
+
+
+def _count_freedom(model: LinearModel, params: Arrays) -> float:
+    """Returns the degrees of freedom of Student's t, or infinity for the normal."""
+    if not model.is_least_squares:
+        return math.inf
+    if model.term.errors == "clustered":
+        return float(params["clusters"]) - 1
+    return max(float(params["num_rows"]) - count_coefficients(params), 0)
+
+
+def _test_terms(model: LinearModel, params: Arrays) -> Records:
+    """Returns Wald's test of each term that has several coefficients."""
+    # Without an intercept, a category may have a coefficient for each level. That they
+    # are all zero is then a different claim from that the levels do not differ.
+    if not (model.has_intercept or model.has_baseline):
+        return []
+    weights, table = params["weights"], []
+    covariance = moments.unpack_gram(params["covariance"])
+    basis, freedom = model.get_basis(params), _count_freedom(model, params)
+    for name, indices in model.terms.items():
+        used = [1 + i for i in indices if params["spread"][1 + i]]
+        combinations = np.kron(basis.T[used], np.eye(weights.shape[1]))
+        if len(combinations) > 1:
+            test = inference.compute_joint_test(
+                combinations, weights.ravel(), covariance, np.diag(covariance), freedom
+            )
+            table.append({"term": name} | test)
+    return table
 
 
 def _has_errors(model: LinearModel, params: Arrays) -> bool:

@@ -72,7 +72,9 @@ class PartialLikelihood:
 
     The coefficients apply to the features `basis @ x`. A row's score is its linear
     predictor, and its risk is `exp(score)`. With `by_row`, the object also keeps the
-    intermediate arrays that `find_row_gradients` needs.
+    intermediate arrays that `find_row_gradients` needs. `factors` has a number for each
+    row, which must be equal for tied events. It multiplies the term that the row's
+    event adds to the loss, and does not change how the row counts while it is at risk.
 
     Attributes:
         loss: The negative log partial likelihood.
@@ -84,12 +86,18 @@ class PartialLikelihood:
     """
 
     def __init__(
-        self, rows: StudyRows, basis: Array, coefficients: Array, *, by_row: bool
+        self,
+        rows: StudyRows,
+        basis: Array,
+        coefficients: Array,
+        *,
+        by_row: bool,
+        factors: Array | None = None,
     ) -> None:
         size, sets = len(coefficients), sort_by_time(rows)
         self.loss, self.overflows = 0.0, False
         self.gradient, self.hessian = np.zeros(size), np.zeros((size, size))
-        self._shape, self._by_row = rows.x.shape, by_row
+        self._shape, self._by_row, self._factors = rows.x.shape, by_row, factors
         self._blocks: list[tuple[Array, Array, Array, Array]] = []
         # This is the sum of weight * risk * the outer product of `[1, features]`, over
         # the rows of all blocks so far. Those rows have later times, so they are at
@@ -144,12 +152,15 @@ class PartialLikelihood:
         weighted = risks * weights
         totals = weighted.cumsum(1).take(ends[time] - 1, 1) + self._at_risk[:, :1]
         totals -= gone * sum_ties(weighted.take(events, 1))
-        means, counts = totals / totals[0], sum_ties(weights[events]) / ties[time]
+        cases = weights[events]
+        if self._factors is not None:
+            cases *= self._factors[order[events]]
+        means, counts = totals / totals[0], sum_ties(cases) / ties[time]
         hazards = counts / np.maximum(totals[0], np.exp(-1.1 * MAX_SCORE))
         cumulative, observed = sum_while_at_risk(hazards), design.take(events, 1)
 
-        self.loss += counts @ np.log(totals[0]) - weights[events] @ scores[events]
-        self.gradient += (means @ counts - observed @ weights[events])[1:]
+        self.loss += counts @ np.log(totals[0]) - cases @ scores[events]
+        self.gradient += (means @ counts - observed @ cases)[1:]
         # The Hessian needs the features' second moments over the rows at risk at each
         # event, which would take a matrix for each time. Swapping the two sums avoids
         # that: each row's outer product is added once, weighted by the row's cumulative

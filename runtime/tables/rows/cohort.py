@@ -32,7 +32,7 @@ from diamond.runtime.tables.files.columns import (
 from diamond.runtime.tables.files.reading import decide_ranges
 from diamond.runtime.tables.files.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.tables.rows.conditions import Mask, mark_failures, mark_gaps
-from diamond.runtime.tables.rows.layout import list_roles
+from diamond.runtime.tables.rows.layout import list_roles, list_unfitted
 from diamond.runtime.tables.rows.roles import read_complete
 from diamond.runtime.tables.scans import ColumnLayout
 from diamond.runtime.tables.values import Value, list_meanings, normalize_value
@@ -128,7 +128,9 @@ def choose_rows(
         needs_group = has_clusters(model) or options.has_persons
         optional = ("text",) if needs_group else ("text", "group")
         roles = list_roles(config).items()
-        names += [*layout.names, *(x for role, x in roles if role not in optional)]
+        unfitted = list_unfitted(layout, model)
+        names += [name for name in layout.names if name not in unfitted]
+        names += [x for role, x in roles if role not in optional]
     elif is_current and drops_categories(config, model):
         names += layout.categories
     widths = dict(zip(layout.numbers, layout.widths, strict=True))

@@ -273,7 +273,7 @@ class ExampleReader:
         In learning by sums, a large block is split into pieces that fit the processor's
         cache. Otherwise the block is one piece.
         """
-        config, layout, stats, _, text = self.encoder
+        config, layout, stats, _, text, _ = self.encoder
         block = self.blocks[block_index]
         # The first pass over a block computes its checksum and held-out rows, and
         # checks that its numbers are finite. Later passes skip that work. That is safe

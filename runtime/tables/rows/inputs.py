@@ -9,6 +9,7 @@ import dataclasses
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -45,6 +46,8 @@ class InputEncoder(NamedTuple):
         stats: Means, variances and category values of the training table.
         has_codes: Whether a category stays one number, its index, and is not one-hot.
         text: The column of texts, which is then the only input.
+        unfitted: The columns that are only described. A missing number in them stays
+            NaN, and a missing category has none of the one-hot inputs.
     """
 
     config: Table
@@ -52,6 +55,23 @@ class InputEncoder(NamedTuple):
     stats: TableStats
     has_codes: bool = False
     text: TextColumn | None = None
+    unfitted: Sequence[str] = ()
+
+    def drop_columns(self, names: Sequence[str]) -> "InputEncoder":
+        """Returns the encoder of the other input columns."""
+        layout, stats = self.layout, self.stats
+        numbers = [name not in names for name in layout.numbers]
+        features = np.repeat(numbers, np.maximum(layout.widths, 1).astype(int))
+        categories = [name not in names for name in layout.categories]
+
+        def keep(whole: Any, mask: Any, *fields: str) -> Any:
+            parts = {x: tuple(compress(getattr(whole, x), mask)) for x in fields}
+            return whole._replace(**parts)
+
+        layout = keep(layout, numbers, "numbers", "widths")
+        stats = keep(stats, features, "counts", "means", "sum_squares")
+        layout, stats = (keep(x, categories, "categories") for x in (layout, stats))
+        return self._replace(layout=layout, stats=stats)
 
     @property
     def is_hashed(self) -> bool:
@@ -109,7 +129,8 @@ class InputEncoder(NamedTuple):
         for name, values in vocabularies:
             column = read_strings((read_names or block.read_column)(name))
             column = fold_column(self.config, name, column)
-            if column.null_count and self.config.missing == "refuse":
+            is_required = self.config.missing == "refuse" and name not in self.unfitted
+            if column.null_count and is_required:
                 row = pc.index(column.is_null(), True).as_py()
                 raise DataError(
                     f"{block.locate(row)}: column `{name}` has a missing category: set "
@@ -171,6 +192,9 @@ class InputEncoder(NamedTuple):
     def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:
         """Replaces NaN with the column mean, in place, if the settings allow it."""
         is_finite = np.isfinite(numbers)
+        for index in range(numbers.shape[1]) if self.unfitted else ():
+            if self.layout.find_column(index) in self.unfitted:
+                is_finite[:, index] |= np.isnan(numbers[:, index])
         if is_finite.all():
             return
         is_refused = np.isinf(numbers)

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
 from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.dsl.vocabulary.sums import get_description
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.columns import (
     DATE_ADVICE,
@@ -31,6 +32,7 @@ from diamond.runtime.tables.files.columns import (
 )
 from diamond.runtime.tables.files.source import RowBlock
 from diamond.runtime.tables.scans import ColumnLayout
+from diamond.runtime.tables.wildcards import select_columns
 
 # A target with more classes than this is refused, since each class adds one output to
 # the model.
@@ -80,6 +82,12 @@ def list_roles(config: Table) -> dict[str, str]:
     if isinstance(config.partition, ByColumn):
         roles["partition"] = config.partition.name
     return {role: name for role, name in roles.items() if name is not None}
+
+
+def list_unfitted(layout: ColumnLayout, model: object) -> list[str]:
+    """Returns the input columns that are only described, and so may lack values."""
+    names = *layout.numbers, *layout.categories
+    return select_columns(get_description(model).unfitted, names)
 
 
 def may_have_classes(loss: Loss) -> bool:

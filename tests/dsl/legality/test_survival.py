@@ -17,6 +17,7 @@ CURVES = KaplanMeier(every=30, until=900)
         (KaplanMeier(every=30, until=5), {}, "1 to 20,000 times `every`"),
         (KaplanMeier(every=1e-9, until=5), {}, "1 to 20,000 times `every`"),
         (CURVES, {"weight": "w"}, "with a `weight`"),
+        (Describe(quartiles=True), {"weight": "w"}, "`quartiles` cannot be used"),
         (Cox(also=(Describe(),)), {"missing": "mean"}, "imputed values"),
     ],
 )

@@ -1,5 +1,6 @@
 """A policy holds for each cell that the sums of a site would show."""
 
+import contextlib
 import itertools
 
 import pyarrow as pa
@@ -132,3 +133,50 @@ def test_sums_of_squares_count_the_rows_of_three_values(tmp_path, model, copies,
     text = tables.write_scheme("categories = [arm]; partition = files", model)
     with pytest.raises(DataError, match=f"in the cell of {cell}"):
         open_session(load_text(text + "\npolicy { }")[0], tmp_path, engine=None)
+
+
+def open_columns(folder, model, settings, **columns):
+    """Opens two sites, each with these columns and two arms of 20 rows."""
+    tables = Tables(folder)
+    columns = {"y": range(2, 42), "arm": "ab" * 20, "age": range(40), **columns}
+    for name in ("t0.csv", "t1.csv"):
+        tables.write(name, **columns)
+    text = tables.write_scheme(f"{settings}; partition = files", model)
+    return open_session(load_text(text + "\npolicy { }")[0], folder, engine=None)
+
+
+@pytest.mark.parametrize(
+    ("values", "cell"),
+    [
+        ([None] * 2 + [*range(38)], "`z` missing"),
+        (
+            [None, 1, None, 2] * 5 + [None, 3, 4, 5] + [None] * 16,
+            "`arm=a` with `z` not missing",
+        ),
+        ([None, 3] * 4 + [None] * 10 + [*range(22)], None),
+        ([None, 3] * 5 + [None] * 2 + [*range(28)], "`arm=b` with `z` missing"),
+        ([None] * 10 + [0] * 28 + [7, 8], "`z=7`"),
+    ],
+)
+def test_the_gaps_of_an_unfitted_column_are_cells(tmp_path, values, cell):
+    model = "linear { also = [describe(by = arm, unfitted = [z])] }"
+    refusal = pytest.raises(DataError, match=f"cell of.* {cell}")
+    with refusal if cell else contextlib.nullcontext():
+        open_columns(tmp_path, model, "categories = [arm]", z=values)
+
+
+def test_an_unfitted_column_is_not_crossed_with_the_models(tmp_path):
+    study = "linear { also = [describe(unfitted = [z])] }", "categories = [arm, z]"
+    assert open_columns(tmp_path, *study, z="xy" * 19 + "yx").method.passes
+    with pytest.raises(DataError, match="`arm=a` with `z=y`"):
+        open_columns(tmp_path, "linear { }", study[1], z="xy" * 19 + "yx")
+
+
+@pytest.mark.parametrize(("transform", "usual"), [("identity", 0), ("log", 1)])
+def test_a_trend_in_time_cannot_rest_on_few_events(tmp_path, transform, usual):
+    settings = "categories = [arm]; event = died"
+    columns = {"y": [usual] * 17 + [*range(2, 25)], "died": [1] * 20 + [0] * 20}
+    assert open_columns(tmp_path, "cox { }", settings, **columns).method.passes
+    model = f"cox {{ proportionality = {transform} }}"
+    with pytest.raises(DataError, match=rf"cell of `{transform}\(y\) of an event`"):
+        open_columns(tmp_path, model, settings, **columns)

@@ -117,10 +117,58 @@ def test_a_curve_that_a_policy_ends_has_no_number_at_risk(draw, slack, last):
 
 
 def test_a_median_that_is_not_reached_is_called_so():
+    keys = "group by lower upper estimate at_least at_most"
+    rows = ("a", "arm", 90, None, None, None, None), ("b", "arm", 0, 90, 41.26, 30, 60)
+    assert describe(medians=make_records(keys, *rows)).table == [
+        ["group", "median", "range", "95% CI"],
+        ["arm=a", "not reached", "-", "90 or more"],
+        ["arm=b", "41.3", "30 to 60", "0 to 90"],
+    ]
+
+
+def test_crude_ratios_stand_beside_the_adjusted_ones():
+    def tabulate(names, *ratios):
+        errors = 0.1 * (np.array(ratios) != 1)
+        return tabulate_coefficients(names, np.log(ratios), errors, ratio="odds_ratio")
+
     section = describe(
-        medians=make_records("group by median lower", (None, "", None, 90.0))
+        table=tabulate(["age:arm=b", "arm=a", "arm=b"], 3, 1, 2),
+        crude=tabulate(["arm=a", "arm=b"], 1, 1.1),
+        references=[{"column": "arm=a"}],
     )
-    assert section.table[1] == ["all", "not reached", "90"]
+    assert section.table == [
+        ["column", "crude odds ratio (95% CI)", "p", "adjusted (95% CI)", "p"],
+        ["age:arm=b", "", "", "3.00 (2.47 to 3.65)", "<0.001"],
+        ["arm=a", "reference", "", "reference", ""],
+        ["arm=b", "1.10 (0.90 to 1.34)", "0.341", "2.00 (1.64 to 2.43)", "<0.001"],
+    ]
+
+
+def test_an_estimated_quartile_is_marked_and_has_its_range():
+    keys = "column level group by rows share mean standard_deviation"
+    lines = [(name, None, None, "", 9, None, 5.0, 1.0) for name in ("age", "crp")]
+    exact = [("age", None, "", x, x, x) for x in (55, 63.5, 72)]
+    rough = [("crp", None, "", *x) for x in ((2, None, 3), (4, 4, 4), (8.26, 8.011, 9))]
+    tables = {
+        "description": make_records(keys, *lines),
+        "quartiles": make_records(
+            "column group by value at_least at_most", *exact, *rough
+        ),
+    }
+    first, ranges = describe_findings(Findings(tables, TRIAL, []))
+    assert first.table[2::2] == [
+        ["age, median (quartiles)", "63.5 (55 to 72)"],
+        ["crp, median (quartiles)", "4.0 (2.0 to 8.3)*"],
+    ]
+    assert ranges.table[1:] == [["crp", "all", "3 or less", "4", "8.01 to 9"]]
+
+
+@pytest.mark.parametrize(("events", "style"), [(2, "steps-post"), (1, "default")])
+def test_a_curve_falls_through_a_gap_that_has_events(draw, events, style):
+    counts = np.array([[0, 0, 0, 9], 5 * (np.arange(4) == events)])
+    survival = [{"group": "a", **row} for row in _tabulate_curve([0, 1], counts, 0)]
+    (ax, _), _ = draw(describe(table=survival, survival=survival))
+    assert ax.lines[0].get_drawstyle() == style
 
 
 def test_the_first_table():
