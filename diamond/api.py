@@ -442,7 +442,8 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     resume_precision(program.scheme.train.precision)
     # All processes must choose the same step.
     peers = _join_peers() if jax.process_count() > 1 else ALONE
-    folder, stacking = RunDirectory(out).checkpoints, find_stacking(program.scheme)
+    folder = RunDirectory(out).checkpoints
+    stacking = find_stacking(program.scheme, path=program.task.block_use.path)
     reader = CheckpointReader(folder, peers=peers, stacking=stacking)
     state: State | None
     if step is None:

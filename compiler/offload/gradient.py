@@ -21,8 +21,13 @@ from diamond.compiler.offload.sections import (
     select_read,
 )
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
-from diamond.compiler.parallelism.zero_gather import are_blocks_alike
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    drop_blocks,
+    lift_blocks,
+    lower_blocks,
+)
+from diamond.compiler.parallelism.zero_gather import are_blocks_alike, are_blocks_layers
 from diamond.compiler.step.local_loss import Loss
 from diamond.compiler.step.model_variables import Variables, join_trees
 from diamond.compiler.step.replica_gradient import ShardedModel
@@ -67,12 +72,13 @@ def differentiate_by_blocks(
     Raises:
         ValueError: If one program cannot stand for all blocks.
     """
-    task, kept = model.task, variables or {}
+    task, path = model.task, model.task.block_use.path
+    leaves, treedef = jax.tree.flatten(params)
+    indices = select_block(jax.tree.unflatten(treedef, range(len(leaves))), 0, path)
+    params, kept = lift_blocks(params, path), lift_blocks(variables or {}, path)
     _check_blocks(model, params, kept)
     num_blocks, count = len(params[BLOCKS]), model.num_microbatches
     batch = model.prepare_batch(batch)
-    leaves, treedef = jax.tree.flatten(params)
-    indices = select_block(jax.tree.unflatten(treedef, range(len(leaves))), 0)
 
     def find_leaves(layers: Params) -> list[int]:
         return jax.tree.leaves({name: indices[name] for name in layers})
@@ -99,8 +105,8 @@ def differentiate_by_blocks(
         tensors = [model.tensors[i] for i in find_leaves(gradients)]
         return model.groups.sum_gradients(gradients, tensors)
 
-    def bind(section: Any, own: Variables) -> Any:
-        return lambda layers, *args: section(join_trees(layers, own), *args)
+    def bind(section: Any, own: Variables, *index: Any) -> Any:
+        return lambda layers, *args: section(join_trees(layers, own), *args, *index)
 
     def forward(section: Any, layers: Params, x: Any, batch: Batch) -> Tree:
         full = gather(layers)
@@ -123,19 +129,20 @@ def differentiate_by_blocks(
         return _map_microbatches(pull_back, count, x, dy, batch)
 
     scale = model.loss_scale
-    own = [select_block(kept, index) for index in range(num_blocks)]
-    whole = join_trees(gather(select_block(params, 0)), own[0])
+    own = [(select_block(kept, index), index) for index in range(num_blocks)]
+    whole = join_trees(gather(select_block(params, 0)), own[0][0])
     assert model.loss is not None
-    sections = Sections(make_section_loss(model.loss, task, count), whole, num_blocks)
+    loss = make_section_loss(model.loss, task, count)
+    sections = Sections(loss, whole, num_blocks, path)
     sections.check(batch)
     embed, head = (bind(f, drop_blocks(kept)) for f in (sections.embed, sections.head))
     blocks = [{BLOCKS: params[BLOCKS][str(index)]} for index in range(num_blocks)]
     others = drop_blocks(params)
     first = select_read(lambda p: forward(embed, p, None, batch), others)
     # With `jit`, the blocks share a trace, and so an executable.
-    run_block = jax.jit(lambda own, *args: forward(bind(sections.block, own), *args))
+    run_block = jax.jit(lambda own, *args: forward(bind(sections.block, *own), *args))
     revert_block = jax.jit(
-        lambda own, *args: backward(bind(sections.block, own), *args)
+        lambda own, *args: backward(bind(sections.block, *own), *args)
     )
 
     inputs = [forward(embed, first, None, batch)]
@@ -156,11 +163,12 @@ def differentiate_by_blocks(
     for i in reversed(range(num_blocks)):
         (_, block), dy = revert_block(own[i], blocks[i], inputs[i], dy, batch)
         gradients[BLOCKS][str(i)] = reduce(block)[BLOCKS]
-        turns.append((dy, [f"{BLOCKS}/{i}"]))
+        turns.append((dy, [f"{path}/{i}"]))
     (_, early), _ = backward(embed, first, None, dy, batch)
     gradients |= reduce(early)
     gradients |= {n: jax.tree.map(jnp.add, gradients[n], shared[n]) for n in shared}
     variables = task.variables and task.variables.start_next_step(variables)
+    gradients = lower_blocks(gradients, path)
     return BlockGradient(
         metrics, gradients, variables, inputs, [*turns, (None, name_layers(first))]
     )
@@ -192,7 +200,9 @@ def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> 
     use = model.task.block_use
     if use.obstacle:
         raise NoSectionsError(use.obstacle)
-    if not are_blocks_alike(model.tensors):
+    if not are_blocks_layers(use.path):
+        raise NoSectionsError(f"the name of their list, `{use.path}`, has a digit")
+    if not are_blocks_alike(model.tensors, use.path):
         raise NoSectionsError("the optimizer freezes them differently")
     if model.task.gathers_batch:
         raise NoSectionsError("the loss calls `diamond.gather_batch`")

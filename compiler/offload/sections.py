@@ -19,7 +19,11 @@ from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.compat import dce_jaxpr, run_jaxpr
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    lift_blocks,
+    lower_blocks,
+)
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Batch, Params, make_zeros
 
@@ -48,21 +52,25 @@ class Sections:
     In all methods, `layers` holds parameters and other variables, such as batch
     statistics, by name, with a single block under `blocks`. `x` lists the activations
     that pass from one block to the next. If `function` calls the model several times,
-    it lists those of every call.
+    it lists those of every call. `function` itself takes all blocks, at `path`.
     """
 
     def __init__(
-        self, function: Callable[[Params, Batch], Any], layers: Params, num_blocks: int
+        self,
+        function: Callable[[Params, Batch], Any],
+        layers: Params,
+        num_blocks: int,
+        path: str = BLOCKS,
     ) -> None:
         self._function, self._names = function, list(map(str, range(num_blocks)))
-        self._shapes = jax.eval_shape(lambda tree: tree, layers)
+        self._shapes, self._path = jax.eval_shape(lambda tree: tree, layers), path
 
     def embed(self, layers: Params, x: None, batch: Batch) -> Tree:
         """Returns the input of the first block."""
         return self._call(layers, None, None, batch)[0]
 
     def block(self, layers: Params, x: Tree, batch: Batch, index: Any = 0) -> Tree:
-        """Returns the output of a block. Only bottlenecks depend on its `index`."""
+        """Returns the output of the block at `index`, which may be traced."""
         return self._call(layers, x, None, batch, index)[1]
 
     def head(self, layers: Params, x: Tree, batch: Batch) -> Any:
@@ -115,7 +123,7 @@ class Sections:
             with configure_loop(
                 LoopSettings(replace_blocks=replace, block_index=index)
             ):
-                return self._function(params, batch)
+                return self._function(lower_blocks(params, self._path), batch)
 
         traced, shapes = jax.make_jaxpr(run, return_shape=True)(layers, batch)
         jaxpr, names = traced.jaxpr, (_ENTRY, _EXIT)
@@ -140,8 +148,9 @@ class Sections:
         return reached[:count], reached[count:], result
 
 
-def select_block(tree: Params, index: int) -> Params:
+def select_block(tree: Params, index: int, path: str = BLOCKS) -> Params:
     """Returns a model's tree with only the block at `index`, as `Sections` takes it."""
+    tree = lift_blocks(tree, path)
     return {**tree, BLOCKS: tree.get(BLOCKS, {}).get(str(index), {})}
 
 

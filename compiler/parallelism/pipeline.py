@@ -112,6 +112,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     PipelineParts,
     drop_blocks,
+    lift_blocks,
+    lower_blocks,
 )
 from diamond.compiler.parallelism.stages.stage import (
     Outbox,
@@ -170,6 +172,7 @@ def pipeline_value_and_grad(
                 f"`schedule = zero_bubble` over `{axis.name}` cannot be combined "
                 "with batch statistics: use `one_f_one_b`"
             )
+        params, variables = (lift_blocks(x, parts.path) for x in (params, variables))
         blocks = params[BLOCKS]
         ends = drop_blocks(params)
         microbatches = {
@@ -198,7 +201,8 @@ def pipeline_value_and_grad(
         metrics, end_grads = group.sum((carry.sums.metrics, carry.sums.end_grads))
         if variables is not None:
             variables = _merge_variables(group, variables, local_vars, carry.variables)
-        return metrics, {**end_grads, BLOCKS: carry.sums.block_grads}, variables
+        gradients = {**end_grads, BLOCKS: carry.sums.block_grads}
+        return metrics, *(lower_blocks(x, parts.path) for x in (gradients, variables))
 
     return value_and_grad
 

@@ -20,20 +20,33 @@ from diamond.compiler.parallelism.layers.block_loop import (
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    drop_blocks,
+    lift_blocks,
+    lower_blocks,
+)
 from diamond.compiler.parallelism.zero import ZeroGroup
 from diamond.compiler.plan import TensorSpec
+from diamond.dsl.legality.layers import get_layer_name
 
 
-def are_blocks_alike(tensors: Sequence[TensorSpec]) -> bool:
+def are_blocks_alike(tensors: Sequence[TensorSpec], blocks_path: str = BLOCKS) -> bool:
     """Whether all blocks have the same parameters, sharded and trained in one way."""
     blocks: dict[str, list[TensorSpec]] = defaultdict(list)
     for tensor in tensors:
-        name, _, rest = tensor.path.partition("/")
-        if name == BLOCKS:
-            index, _, path = rest.partition("/")
+        if tensor.path.startswith(f"{blocks_path}/"):
+            index, _, path = tensor.path[len(blocks_path) + 1 :].partition("/")
             blocks[index].append(replace(tensor, path=path))
     return len(set(map(tuple, blocks.values()))) <= 1
+
+
+def are_blocks_layers(blocks_path: str) -> bool:
+    """Whether each block is a layer, the unit that ZeRO gathers and `offload` fetches.
+
+    A layer's name ends with the first part that has a digit, so `gpt2/h/0` is none.
+    """
+    return get_layer_name(f"{blocks_path}/0") == f"{blocks_path}/0"
 
 
 @dataclass(frozen=True)
@@ -46,6 +59,7 @@ class ZeroGather:
         is_looped: Whether the loss applies its blocks through `scan_blocks`.
         tensors: The specs of all parameters.
         late: The layers that the loss reads only after the blocks.
+        path: Where the model has its blocks.
     """
 
     group: ZeroGroup
@@ -53,6 +67,7 @@ class ZeroGather:
     is_looped: bool
     tensors: Sequence[TensorSpec]
     late: Sequence[str]
+    path: str = BLOCKS
 
     def __call__(
         self, shards: Tree, placeholders: Tree | None = None
@@ -69,6 +84,9 @@ class ZeroGather:
             return self._gather(self.group, shards, placeholders), LoopSettings(False)
         leaves, treedef = jax.tree.flatten(shards)
         indices = jax.tree.unflatten(treedef, range(len(leaves)))
+        indices, shards, placeholders = (
+            lift_blocks(tree, self.path) for tree in (indices, shards, placeholders)
+        )
         block_indices, _ = _split(indices)
         block_group = self.group.select(jax.tree.leaves(block_indices[0]))
         blocks, others = _split(shards)
@@ -111,7 +129,8 @@ class ZeroGather:
             ),
         )
         blanks[BLOCKS] = dict.fromkeys(shards[BLOCKS], block)
-        return blanks | gather_layers(others), LoopSettings(make_feed=lambda _: feed)
+        params = lower_blocks(blanks | gather_layers(others), self.path)
+        return params, LoopSettings(make_feed=lambda _: feed)
 
     def _round(self, params: Tree) -> Tree:
         """Rounds the parameters that are too small to be sharded and gathered."""

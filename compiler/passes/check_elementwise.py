@@ -19,7 +19,10 @@ import optax
 from optax.contrib import MuonState
 
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
-from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
+    count_rows,
+    unstack_blocks,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.analyze_optimizer import (
     DEPENDS_ON_POSITION,
@@ -43,6 +46,7 @@ def check_elementwise(
     strategy: str,
     *,
     is_stacked: bool = False,
+    blocks_path: str = BLOCKS,
 ) -> None:
     """Checks that updating shards separately equals updating the full parameters.
 
@@ -54,6 +58,7 @@ def check_elementwise(
         strategy: Description of the sharding strategy, for error messages.
         is_stacked: Whether the blocks' parameters are stacked along a leading dim, as
             in a pipeline.
+        blocks_path: Where the model has its blocks.
 
     Raises:
         ValueError: If the optimizer is not elementwise, distinguishes parameters that
@@ -67,8 +72,9 @@ def check_elementwise(
     has_server = isinstance(shards, list)
     analyzer = ElementwiseAnalyzer()
     if is_stacked:
-        params = unstack_blocks(params)
-        shards = shards if has_server else unstack_blocks(shards, len(params[BLOCKS]))
+        stacking = count_rows(params, blocks_path), blocks_path
+        params = unstack_blocks(params, *stacking)
+        shards = shards if has_server else unstack_blocks(shards, *stacking)
     cause = f"{strategy} gives each device a part of the parameters to update"
     try:
         fingerprints = fingerprint_updates(optimizer, params, analyzer)
@@ -91,7 +97,7 @@ def check_elementwise(
         """Returns a key that is equal for parameters stored in the same array."""
         if has_server:
             return ""
-        return re.sub(rf"^{BLOCKS}/\d+/", f"{BLOCKS}/", name) if is_stacked else name
+        return re.sub(rf"^({blocks_path})/\d+/", r"\1/", name) if is_stacked else name
 
     representatives: dict[str, str] = {}
     for name, fingerprint in fingerprints.items():

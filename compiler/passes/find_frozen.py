@@ -29,6 +29,7 @@ def mark_frozen(
     params: Any,
     *,
     is_stacked: bool = False,
+    blocks_path: str = BLOCKS,
 ) -> tuple[TensorSpec, ...]:
     """Sets `needs_gradient` and `is_updated` on each parameter spec.
 
@@ -39,6 +40,7 @@ def mark_frozen(
         params: Pytree of parameter arrays or shapes.
         is_stacked: Whether the blocks' parameters are stacked along a leading dim, as
             in a pipeline.
+        blocks_path: Where the model has its blocks.
 
     Returns:
         Updated copies of `tensors`, in the same order.
@@ -52,7 +54,7 @@ def mark_frozen(
         [True, False]
     """
     if is_stacked:
-        params = unstack_blocks(params)
+        params = unstack_blocks(params, path=blocks_path)
     state = jax.eval_shape(optimizer.init, params)
     traced = jax.make_jaxpr(optimizer.update)(params, state, params)
     # Gradients are the jaxpr's first inputs and updates its first outputs, so both can
@@ -69,7 +71,7 @@ def mark_frozen(
     }
     # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
     # blocks differently.
-    first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
+    first_block = f"{blocks_path}/0/" if is_stacked else f"{blocks_path}/"
 
     @functools.cache
     def trace_zeros(shape: tuple[int, ...], dtype: Any) -> Any:
@@ -77,7 +79,7 @@ def mark_frozen(
 
     marked_tensors = []
     for tensor in tensors:
-        index = indices[re.sub(f"^{BLOCKS}/", first_block, tensor.path)]
+        index = indices[re.sub(f"^{blocks_path}/", first_block, tensor.path)]
         _, param = leaves[index]
         # An update counts as zero if it is the same expression as `jnp.zeros_like`.
         zeros_jaxpr = trace_zeros(param.shape, param.dtype)

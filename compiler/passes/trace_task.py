@@ -215,9 +215,11 @@ def _trace_shapes(
     """
     params = trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
-    is_stacked = task.pipeline_parts is not None
+    is_stacked, path = task.pipeline_parts is not None, task.block_use.path
     # A user's optimizer is written for the model's blocks, and knows of no padding.
-    unpadded = drop_padding(params, sum(task.stage_blocks)) if is_stacked else params
+    unpadded = (
+        drop_padding(params, sum(task.stage_blocks), path) if is_stacked else params
+    )
     if len(set(task.stage_blocks)) > 1:
         plan = replace(plan, stage_blocks=task.stage_blocks)
     traits = task.optimizer_traits
@@ -232,11 +234,13 @@ def _trace_shapes(
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip
-        separate = unstack_blocks(unpadded) if is_stacked else params
+        separate = unstack_blocks(unpadded, path=path) if is_stacked else params
         mask = traits.mask_trained
         needed = jax.tree.leaves(mask(separate)) if mask else None
         optimizer = with_clipping(traits.opaque, clip, (), needed)
-        tensors = mark_frozen(tensors, optimizer, unpadded, is_stacked=is_stacked)
+        tensors = mark_frozen(
+            tensors, optimizer, unpadded, is_stacked=is_stacked, blocks_path=path
+        )
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
     device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, task, batch_shard))
@@ -248,7 +252,12 @@ def _trace_shapes(
     strategy = "`pipeline`" if is_stage else _describe_strictest_sharding(scheme)
     if traits.opaque and strategy:
         check_elementwise(
-            traits.opaque, unpadded, owned_shapes, strategy, is_stacked=is_stacked
+            traits.opaque,
+            unpadded,
+            owned_shapes,
+            strategy,
+            is_stacked=is_stacked,
+            blocks_path=path,
         )
     check_row_updates(plan, task)
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)

@@ -32,6 +32,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
     find_first_block,
+    lift_blocks,
+    lower_blocks,
 )
 from diamond.compiler.parallelism.zero_gather import ZeroGather
 from diamond.compiler.plan import MeshAxis, find_strategy_axis
@@ -105,7 +107,9 @@ def find_model_specs(context: StepContext) -> Params:
         params = jax.tree.map(lambda spec: PartitionSpec(*leading, *spec), params)
 
     def find_spec(path: Any, _: Any) -> PartitionSpec:
-        is_staged = [stages.name] if stages and path[0].key == BLOCKS else []
+        name = jax.tree_util.keystr(path, simple=True, separator="/")
+        is_block = name.startswith(f"{context.task.block_use.path}/")
+        is_staged = [stages.name] if stages and is_block else []
         return PartitionSpec(*leading, *is_staged)
 
     variables = trace_init(get_variables_init(context.task))
@@ -221,7 +225,12 @@ def _gather(context: StepContext, model: Params) -> tuple[Params, LoopSettings]:
     precision = "fp32" if task.measures_unrounded else replica.precision
     # No gradient competes for the memory, so the head is not gathered late.
     gather = ZeroGather(
-        replica.zero, precision, replica.gathers_blocks, replica.tensors, late=()
+        replica.zero,
+        precision,
+        replica.gathers_blocks,
+        replica.tensors,
+        (),
+        task.block_use.path,
     )
     params, loop = gather(select(model, context.specs.one_replica))
     if loop.make_feed is None:
@@ -253,6 +262,7 @@ def _measure_in_stages(
     assert isinstance(axis.strategy, Pipeline)
     group = DeviceGroup(axis.name, axis.size, SCOPE + name_strategy_scope(axis))
     num_stages, num_chunks = axis.size, axis.strategy.chunks
+    model = lift_blocks(model, task.block_use.path)
     ends, parts = drop_blocks(model), split_microbatches(batch, count)
     stage_blocks, width = task.stage_blocks, task.bottleneck_width
     num_rows = num_stages * len(jax.tree.leaves(model[BLOCKS])[0])
@@ -265,7 +275,9 @@ def _measure_in_stages(
         stack = jax.tree.map(
             lambda x: jnp.broadcast_to(x, (num_rows, *x.shape)), layers[BLOCKS]["0"]
         )
-        return measure({**layers, BLOCKS: stack}, part)
+        return measure(
+            lower_blocks({**layers, BLOCKS: stack}, task.block_use.path), part
+        )
 
     one_block = {BLOCKS: jax.tree.map(lambda x: x[0, 0], chunks)}
     sections = Sections(measure_stack, ends | one_block, 1)

@@ -19,7 +19,7 @@ from diamond.compiler.offload.step import OffloadedLowering
 from diamond.compiler.offload.turns import DEVICE, HOST, Turns, jit_by_array, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
 from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
@@ -184,9 +184,10 @@ class StreamedExecutables(OffloadedExecutables):
             jax.jit(head, out_shardings=replicated),
         )
         fetch = partial(move_tree, memory_kind=DEVICE)
-        self.measure: Any = partial(_measure, self.sections, fetch)
+        path = task.block_use.path
+        self.measure: Any = partial(_measure, self.sections, path, fetch)
         local = tuple(map(jax.jit, sections))
-        self.measure_locally = partial(_measure, local, jax.device_put)
+        self.measure_locally = partial(_measure, local, path, jax.device_put)
 
     def _init_leaves(
         self, shardings: dict[int, Any], key: jax.Array
@@ -216,15 +217,16 @@ class StreamedExecutables(OffloadedExecutables):
 
 def cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, Any]:
     """Returns the sections of an evaluation. Dim 1 of their `x` has any members."""
-    shapes = trace_model(task)
+    path = task.block_use.path
+    shapes = lift_blocks(trace_model(task), path)
     layers, num_blocks = select_block(shapes, 0), len(shapes[BLOCKS])
-    one = Sections(task.measure, layers, num_blocks)
+    one = Sections(task.measure, layers, num_blocks, path)
     one.check(dict(batch))
     if find_member_axis(plan.axes) is None:
         return one.embed, one.block, one.head
 
     def cut_head(function: Any) -> Any:
-        head = Sections(function, layers, num_blocks).head
+        head = Sections(function, layers, num_blocks, path).head
         return lambda member, batch: head(member[0], member[1], batch)
 
     # Of a member, its last layers and their input stand for its parameters.
@@ -235,21 +237,25 @@ def cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, A
     )
     heads = task._replace(measure=cut_head(task.measure), predictions=parts)
     measure = make_measure(plan.axes, heads)
-    embed, block = (jax.vmap(f, (0, 1, None), 1) for f in (one.embed, one.block))
     return (
-        embed,
-        block,
+        jax.vmap(one.embed, (0, 1, None), 1),
+        jax.vmap(one.block, (0, 1, None, None), 1),
         lambda own, x, batch: measure((own, [a.swapaxes(0, 1) for a in x]), batch),
     )
 
 
-def _measure(sections: Any, fetch: Any, params: Params, batch: Batch) -> Metrics:
+def _measure(
+    sections: Any, path: str, fetch: Any, params: Params, batch: Batch
+) -> Metrics:
+    params = lift_blocks(params, path)
     (embed, apply_block, head), blocks = sections, params[BLOCKS]
     others = fetch({n: x for n, x in params.items() if n != BLOCKS})
     x = embed(others, None, batch)
     for index in range(len(blocks)):
         block = fetch(blocks[str(index)])  # The last one computes.
-        x = apply_block(others | {BLOCKS: block}, jax.block_until_ready(x), batch)
+        x = apply_block(
+            others | {BLOCKS: block}, jax.block_until_ready(x), batch, index
+        )
     metrics: Metrics = head(others, x, batch)
     return metrics
 
@@ -264,21 +270,26 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
         sections = [partial(_map_section, context, section) for section in whole]
         return sections, context.specs.eval_batch
     task, zero, names = context.task, context.model.zero, context.mesh.axis_names
-    shapes = trace_model(task)
+    path = task.block_use.path
+    shapes = lift_blocks(trace_model(task), path)
     # A section is given its layers whole along ZeRO's axis, so XLA gathers them for it.
     kept = frozenset(names) - {zero and zero.axis}
-    specs = keep_axes(select_block(find_model_specs(context), 0), kept)
+    specs = keep_axes(select_block(find_model_specs(context), 0, path), kept)
     local = jax.tree.map(
         lambda x, sharding: x.update(shape=sharding.shard_shape(x.shape)),
         select_block(shapes, 0),
         context.make_shardings(specs),
     )
-    one = Sections(make_device_measure(context), local, len(shapes[BLOCKS]))
+    one = Sections(make_device_measure(context), local, len(shapes[BLOCKS]), path)
     activations = PartitionSpec(names)  # They may differ on every device.
 
-    def run(section: Any, out_specs: Any, layers: Params, x: Any, batch: Batch) -> Any:
-        def body(layers: Params, *rows: Any) -> Any:
-            return map_microbatches(partial(section, layers), count, *rows)
+    def run(
+        section: Any, out_specs: Any, layers: Params, x: Any, batch: Batch, *index: Any
+    ) -> Any:
+        def body(layers: Params, index: Any, *rows: Any) -> Any:
+            return map_microbatches(
+                lambda *a: section(layers, *a, *index), count, *rows
+            )
 
         count, examples = (
             count_parts(context, batch),
@@ -286,16 +297,26 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
         )
         if context.plan.precision == "bf16" and not task.measures_unrounded:
             layers = round_to_bf16(layers)
-        in_specs = {name: specs[name] for name in layers}, activations, examples
-        return context.shard_map(body, in_specs, out_specs)(layers, x, batch)
+        in_specs = (
+            {name: specs[name] for name in layers},
+            PartitionSpec(),
+            activations,
+            examples,
+        )
+        return context.shard_map(body, in_specs, out_specs)(layers, index, x, batch)
 
     embed, block = (partial(run, f, activations) for f in (one.embed, one.block))
     return [embed, block, partial(run, one.head, context.specs.eval_batch)], activations
 
 
 def _map_section(
-    context: StepContext, section: Any, layers: Params, x: Any, batch: Batch
+    context: StepContext,
+    section: Any,
+    layers: Params,
+    x: Any,
+    batch: Batch,
+    *index: Any,
 ) -> Any:
     """Applies a section to each microbatch, and leaves its sharding to XLA."""
     count = count_parts(context, batch)
-    return map_microbatches(partial(section, layers), count, x, batch)
+    return map_microbatches(lambda *a: section(layers, *a, *index), count, x, batch)

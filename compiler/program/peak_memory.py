@@ -181,9 +181,9 @@ def _count_start(context: StepContext, count: CountFn | None) -> Peaks:
     peak, parts = count_state_bytes(plan), [list(range(len(specs)))]
     if plan.offload == "parameters":
         # Layers come to the device one at a time, and the blocks are all alike.
-        layers = name_layers(plan)
-        names = [name for name in layers if not name.startswith(f"{BLOCKS}/")]
-        names = list(dict.fromkeys([*names, f"{BLOCKS}/0"]))
+        layers, path = name_layers(plan), context.task.block_use.path
+        names = [name for name in layers if not name.startswith(f"{path}/")]
+        names = list(dict.fromkeys([*names, f"{path}/0"]))
         parts = [[i for i, x in enumerate(layers) if x == name] for name in names]
         peak += sum(item.bytes for item in plan.memory if item.name == IN_UPDATE)
     elif plan.tables:  # They are written where they stay, which may be the host.
@@ -265,11 +265,12 @@ def _count_sections(
     """Returns the peak of an evaluation that fetches one block at a time."""
     whole = cut_measure(context.plan, context.task, batch)
     (embed, block, head), spec = cut_mesh_measure(context, whole)
-    layers = select_block(model, 0)
+    layers = select_block(model, 0, context.task.block_use.path)
+    index = jax.ShapeDtypeStruct((), "int32")
     x = add_shardings(jax.eval_shape(embed, layers, None, batch), spec, context.mesh)
     # The next block arrives while one computes.
     return _count_shard_bytes([layers, layers[BLOCKS], x]) + max(
         count(embed, (layers, None, batch), spec),
-        count(block, (layers, x, batch), spec),
+        count(block, (layers, x, batch, index), spec),
         count(head, (layers, x, batch), PartitionSpec()),
     )

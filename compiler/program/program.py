@@ -258,7 +258,8 @@ class Program:
         for _, pipeline in iter_active_strategies(self.scheme, Pipeline):
             rows = order_stacked_blocks(self.task.stage_blocks, pipeline.chunks)
             order = tuple(block for block in rows if block is not None)
-            stackings[BLOCKS] = Stacking(order, dim=int(has_members))
+            if self.task.block_use.path == BLOCKS:  # Old keys exist only for these.
+                stackings[BLOCKS] = Stacking(order, dim=int(has_members))
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:

@@ -32,7 +32,11 @@ from diamond.compiler.parallelism.pipeline import (
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
+from diamond.compiler.parallelism.zero_gather import (
+    ZeroGather,
+    are_blocks_alike,
+    are_blocks_layers,
+)
 from diamond.compiler.plan import (
     MeshAxis,
     TableSpec,
@@ -132,7 +136,7 @@ class ShardedModel:
         self.pipeline = _make_pipeline(axes, groups, task, self.loss_scale)
         self.loss = None if self.pipeline else make_local_loss(axes, groups, task)
         # Unrolled, the backward pass skips the blocks that are frozen.
-        self._are_blocks_alike = are_blocks_alike(self.tensors)
+        self._are_blocks_alike = are_blocks_alike(self.tensors, task.block_use.path)
 
     def __hash__(self) -> int:
         return hash(tuple(self.axes))  # The task contains a dict, and is only compared.
@@ -142,6 +146,7 @@ class ShardedModel:
         """Whether ZeRO gathers each block's parameters inside the loop over blocks."""
         use = self.task.block_use
         is_looped = use.is_deep and not use.obstacle and self._are_blocks_alike
+        is_looped = is_looped and are_blocks_layers(use.path)
         return is_looped and self.zero is not None and self.zero.stage == 3
 
     def to_owned(self, params: Params) -> Params:
@@ -296,8 +301,10 @@ class ShardedModel:
         """Differentiates one microbatch, gathering the parameters inside the loss."""
         zero = self.zero
         assert zero is not None
-        is_looped, late = self.gathers_blocks, self.task.block_use.late
-        gather = ZeroGather(zero, self.precision, is_looped, self.tensors, late)
+        is_looped, use = self.gathers_blocks, self.task.block_use
+        gather = ZeroGather(
+            zero, self.precision, is_looped, self.tensors, use.late, use.path
+        )
 
         def loss(shards: Params, variables: Variables, batch: Batch) -> LossWithAux:
             params, loop = gather(self.stop_frozen(shards))

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.mean import Mean as Mean
 
@@ -220,11 +220,13 @@ class BlockUse(NamedTuple):
         obstacle: Why `configure_loop` cannot replace them, or "" if it can.
         is_deep: Whether there are enough blocks for a loop.
         late: Other layers that are read only after the blocks.
+        path: Where the model has its blocks, such as `model/layers` in PyTorch.
     """
 
     obstacle: str = "the model has no such list of modules"
     is_deep: bool = False
     late: tuple[str, ...] = ()
+    path: str = BLOCKS
 
 
 class OptimizerTraits(NamedTuple):

@@ -1,19 +1,37 @@
-"""Checks that the folder of `model imported` has the files of `diamondc import`.
+"""Checks that the folder of `model imported` is complete, and suits the scheme.
 
-That command converts a PyTorch model to a folder that Diamond can train. Only the
-files' presence is checked here, and none is read, so that checking stays instant.
+`diamondc import` converts a PyTorch model to a folder that Diamond can train. So that
+checking stays instant, only the small `preprocessing.json` is read. It says what the
+import has found out about the model's repeated layers, its *blocks*.
 """
 
+import json
 import os
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.legality.data import advise_path, find_path_problem
-from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, SchemePath
+from diamond.dsl.legality.parallelism.pipeline import check_depth
+from diamond.dsl.legality.parallelism.pipeline_module import (
+    check_own_depth,
+    check_unsharded,
+    report_uncut,
+)
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
-from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE, REQUIRED_FILES, get_folder
+from diamond.dsl.vocabulary.hub.imported import (
+    GRAPH_FILE,
+    MAX_FILE_BYTES,
+    PREPROCESSING_FILE,
+    REQUIRED_FILES,
+    get_folder,
+)
+from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 
 
@@ -40,13 +58,93 @@ def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
 
 
 def check_imported_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
-    """Warns if the folder of an imported model is missing or incomplete.
+    """Reports what is missing from an imported folder, or what its model cannot do.
 
-    This is only a warning, since a site in a run between machines may check the scheme
-    before it has received the model.
+    A missing file is only a warning, since a site in a run between machines may check
+    the scheme before it has received the model.
     """
-    if (name := get_folder(scheme.model)) and (
-        found := find_import_problem(root, name)
-    ):
+    if not (name := get_folder(scheme.model)):
+        return
+    yield from check_rows(scheme)
+    if found := find_import_problem(root, name):
         place = ("model", "folder")
         yield Finding("D150", found[0], place, help=found[1], severity="warning")
+    elif blocks := _read_blocks(root / name / PREPROCESSING_FILE):
+        yield from _check_blocks(scheme, name, *blocks)
+
+
+def check_rows(scheme: Scheme) -> Iterator[Finding]:
+    """Refuses `rows` for a PyTorch model, since it needs Flax's embedding layers."""
+    for axis, _ in iter_strategies(scheme, Rows):
+        message = "`rows` cannot split the tables of a PyTorch model"
+        path = ("parallelism", axis.name)
+        yield Finding("D123", message, path, help=USE_ZERO_ADVICE, is_unbuilt=True)
+
+
+def check_has_blocks(scheme: Scheme, name: str, is_imported: bool) -> Iterator[Finding]:
+    """Refuses the settings that need blocks, for a PyTorch model that has none."""
+    pipelines = iter_active_strategies(scheme, Pipeline)
+    paths: list[SchemePath] = [("parallelism", axis.name) for axis, _ in pipelines]
+    paths += [("train", "remat")] * (scheme.train.remat != "none")
+    paths += [("train", "offload")] * (scheme.train.offload == "parameters")
+    advice = "keep layers of one class in an `nn.ModuleList`"
+    if is_imported:
+        advice = "import it again if its folder has format 1"
+    for path in paths[:1]:
+        yield Finding(
+            "D123",
+            f"`{name}` has no repeated blocks, which `remat`, `pipeline` and "
+            "`offload = parameters` need",
+            path,
+            help=f"{advice}, or save memory with `zero` or `accumulate`",
+        )
+
+
+def _read_blocks(path: Path) -> tuple[int, str] | None:
+    """Returns the number of blocks, and why they cannot run one at a time, if so.
+
+    The result is None for a file that cannot be read, which a run will report.
+    """
+    try:
+        if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES[path.name]:
+            return None
+        blocks = json.loads(path.read_bytes()).get("blocks", {})
+        return int(blocks.get("count", 0)), ascii(blocks.get("obstacle", ""))[1:-1][
+            :200
+        ]
+    except (
+        OSError,
+        ValueError,
+        TypeError,
+        AttributeError,
+        RecursionError,
+        OverflowError,
+    ):
+        return None
+
+
+def _check_blocks(
+    scheme: Scheme, name: str, count: int, obstacle: str
+) -> Iterator[Finding]:
+    if count < 1:
+        yield from check_has_blocks(scheme, name, is_imported=True)
+        return
+    if obstacle and scheme.train.offload == "parameters":
+        message = (
+            f"`offload = parameters` runs the blocks one at a time, but {obstacle}"
+        )
+        advice = "use `offload = optimizer`"
+        yield Finding(
+            "D123", message, ("train", "offload"), help=advice, is_unbuilt=True
+        )
+    for axis, pipeline in iter_active_strategies(scheme, Pipeline):
+        if obstacle:
+            yield report_uncut(axis, obstacle)
+            continue
+        yield from check_unsharded(scheme, axis)
+        errors = list(check_depth(axis, pipeline, count, ""))
+        # Only the mesh engine needs unequal stages to be listed, so that is a warning
+        # for a scheme that could also run on hosts.
+        is_mild = find_hosted_pipeline(scheme) is not None and not errors
+        for finding in check_own_depth(scheme, axis, pipeline, count, f"`{name}`"):
+            yield replace(finding, severity="warning") if is_mild else finding

@@ -8,7 +8,8 @@ A model's *blocks* are its repeated layers. A state holds them in one of two lay
 A pipeline on the mesh engine stacks its blocks, in an order that depends on its stages.
 Every other state has them separate. So has the checkpoint of a pipeline whose metadata
 says `"blocks": "separate"`. The optimizer's state, the variables and the average of the
-parameters follow the layout of the parameters.
+parameters follow the layout of the parameters. A model that has its blocks elsewhere
+than under `blocks`, as PyTorch's do, has that path in the metadata's `blocks_path`.
 
 This module works with names and shapes alone. `regions.py` reads the values.
 """
@@ -37,8 +38,7 @@ from diamond.runtime.checkpoints.manifest import LeafRecord, Manifest
 from diamond.runtime.checkpoints.reshard import get_state_prefix
 from diamond.runtime.failures import SetupError
 
-# The reference engine has the number of a replica in the name of each parameter.
-_BLOCK_PARAMETER = re.compile(rf"params/(\d+/)?{BLOCKS}/")
+PATH_KEY = "blocks_path"
 # These states are under `rules/`, but have no array for each parameter.
 _PREFIXES_WITHOUT_PARAMETERS = (f"rules/{SPIKES_KEY}", f"rules/{PERIOD_KEY}")
 
@@ -50,10 +50,12 @@ class Stacking:
     Attributes:
         scheme: A scheme with a pipeline of several stages.
         dim: The dim of the rows, which follows the dims of the replicas.
+        path: Where the model has its blocks.
     """
 
     scheme: Scheme
     dim: int
+    path: str = BLOCKS
 
     def list_blocks(self, num_rows: int) -> BlockOrder:
         """Returns the model's block in each row of a stack of `num_rows` rows."""
@@ -61,18 +63,20 @@ class Stacking:
 
     def find_order(self, records: Iterable[LeafRecord]) -> BlockOrder:
         """Like `list_blocks`, for the stacks of the state that `records` describe."""
-        shapes = (x.shape for x in records if _BLOCK_PARAMETER.match(x.name))
+        shapes = (x.shape for x in records if _is_block_parameter(x.name, self.path))
         rows = (shape[self.dim] for shape in shapes if len(shape) > self.dim)
         return self.list_blocks(next(rows, 0))
 
 
-def find_stacking(scheme: Scheme, engine: str = "mesh") -> Stacking | None:
+def find_stacking(
+    scheme: Scheme, engine: str = "mesh", path: str = BLOCKS
+) -> Stacking | None:
     """Returns how an engine stacks the blocks under `scheme`, if it does."""
     if not any(iter_active_strategies(scheme, Pipeline)):
         return None
     # Only the mesh engine has a dim for each axis along which replicas may differ.
     axes = make_mesh_axes(scheme) if engine == "mesh" else ()
-    return Stacking(scheme, sum(axis.is_loose for axis in axes))
+    return Stacking(scheme, sum(axis.is_loose for axis in axes), path)
 
 
 def read_stacking(meta: Meta, run_dir: Path) -> Stacking | None:
@@ -80,7 +84,13 @@ def read_stacking(meta: Meta, run_dir: Path) -> Stacking | None:
     fields = meta.get("fields", {})
     if meta.get(BLOCKS_KEY) == SEPARATE or find_pipeline(fields) is None:
         return None
-    return find_stacking(read_saved_scheme(meta, run_dir), fields.get("engine"))
+    scheme, path = read_saved_scheme(meta, run_dir), str(meta.get(PATH_KEY, BLOCKS))
+    return find_stacking(scheme, fields.get("engine"), path)
+
+
+def _is_block_parameter(name: str, path: str) -> bool:
+    # The reference engine has the number of a replica in the name of each parameter.
+    return bool(re.match(rf"params/(\d+/)?{re.escape(path)}/", name))
 
 
 class Source(NamedTuple):
@@ -130,7 +140,8 @@ def rearrange(
     Raises:
         SetupError: If the layouts differ, and the checkpoint cannot be rearranged.
     """
-    names = {x.name for x in saved.leaves if _BLOCK_PARAMETER.match(x.name)}
+    path = str(saved.meta.get(PATH_KEY, BLOCKS))
+    names = {x.name for x in saved.leaves if _is_block_parameter(x.name, path)}
     if new is None and names <= {x.name for x in expected}:
         return None
     old = read_stacking(saved.meta, run_dir)
@@ -146,7 +157,7 @@ def rearrange(
             "`pipeline`, or choose another output directory"
         )
     views = view_separate(saved.leaves, old)
-    return view_stacked(views, order, new.dim) if new and order else views
+    return view_stacked(views, order, new.dim, new.path) if new and order else views
 
 
 def view_separate(saved: Sequence[LeafRecord], stacking: Stacking | None) -> Views:
@@ -156,7 +167,7 @@ def view_separate(saved: Sequence[LeafRecord], stacking: Stacking | None) -> Vie
     views, paths = {}, _collect_model_paths(saved)
     order, dim = stacking.find_order(saved), stacking.dim
     for record in saved:
-        if parts := _split_at_blocks(record.name, paths):
+        if parts := _split_at_blocks(record.name, paths, stacking.path):
             shape = record.shape[:dim] + record.shape[dim + 1 :]
             for row, block in enumerate(order):
                 if block is not None:
@@ -168,7 +179,9 @@ def view_separate(saved: Sequence[LeafRecord], stacking: Stacking | None) -> Vie
     return views
 
 
-def view_stacked(separate: Views, order: BlockOrder, dim: int) -> Views:
+def view_stacked(
+    separate: Views, order: BlockOrder, dim: int, path: str = BLOCKS
+) -> Views:
     """Stacks the blocks of a result of `view_separate` along `dim`.
 
     Arrays that do not fill a stack of this `order` stay separate, so a comparison with
@@ -178,7 +191,7 @@ def view_stacked(separate: Views, order: BlockOrder, dim: int) -> Views:
     paths = _collect_model_paths(view.record for view in views.values())
     stacks: dict[str, dict[str, ArrayView]] = {}
     for name, view in views.items():
-        if parts := _split_at_blocks(name, paths):
+        if parts := _split_at_blocks(name, paths, path):
             block, _, rest = parts[1].partition("/")
             stacks.setdefault(f"{parts[0]}/{rest}", {})[block] = view
     for name, blocks in stacks.items():
@@ -211,7 +224,9 @@ def _collect_model_paths(records: Iterable[LeafRecord]) -> set[str]:
     return {path for field, _, path in parts if field in ("params", "variables")}
 
 
-def _split_at_blocks(name: str, paths: Collection[str]) -> tuple[str, str] | None:
+def _split_at_blocks(
+    name: str, paths: Collection[str], blocks: str = BLOCKS
+) -> tuple[str, str] | None:
     """Splits the name of an array of blocks after `blocks`. Others give None.
 
     An optimizer's state has a parameter's path somewhere in its name. The word `blocks`
@@ -229,6 +244,7 @@ def _split_at_blocks(name: str, paths: Collection[str]) -> tuple[str, str] | Non
     for end in range(len(keys), 1, -1):
         for start in range(1, end):
             if "/".join(keys[start:end]) in paths:
-                parts = "/".join(keys[: start + 1]), "/".join(keys[start + 1 :])
-                return parts if keys[start] == BLOCKS else None
+                cut = start + len(blocks.split("/"))
+                parts = "/".join(keys[:cut]), "/".join(keys[cut:])
+                return parts if "/".join(keys[start:cut]) == blocks else None
     return None

@@ -20,15 +20,12 @@ import jax
 import numpy as np
 from flax import nnx
 
-from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.legality.finding import format_names
+from diamond.dsl.check.imported import check_has_blocks, check_rows
+from diamond.dsl.legality.finding import format_names, raise_findings
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE
-from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.queries.groups import find_group, is_target
-from diamond.dsl.vocabulary.queries.roles import iter_strategies
-from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.console.user_warnings import warn_user
@@ -81,7 +78,7 @@ def convert_for_training(
     loss = parts.loss
     is_live, is_imported = is_torch_module(model), isinstance(model, ImportedModel)
     if is_live or is_imported:
-        _check_scheme(scheme)
+        _check_scheme(scheme, model)
     is_torch_loss = is_torch_module(loss)
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
         # Whether the loss is written in PyTorch or in JAX is decided by the packages
@@ -175,15 +172,16 @@ def _unwrap(module: Any) -> Any:
     return getattr(module, "_orig_mod", module)  # This undoes `torch.compile`.
 
 
-def _check_scheme(scheme: Scheme) -> None:
-    """Refuses settings that need a model's separate layers, which a graph lacks."""
-    words = [term_name(x) for _, x in iter_strategies(scheme, Pipeline, Rows)]
-    words += ["remat"] * (scheme.train.remat != "none")
-    if words:
-        raise ValueError(
-            f"`{words[0]}` cannot split a PyTorch model into its layers{NOT_BUILT}: "
-            "save memory with `zero`, `accumulate` or `offload = optimizer`"
-        )
+def _check_scheme(scheme: Scheme, model: Any) -> None:
+    """Refuses `rows`, and the settings that need blocks if the model has none."""
+    if is_imported := isinstance(model, ImportedModel):
+        name, blocks = model.folder, model.graph_model.blocks
+    else:
+        from diamond.runtime.hub.graphs.torch_blocks import find_blocks
+
+        name, blocks = type(_unwrap(model)).__name__, find_blocks(model)
+    raise_findings(check_rows(scheme))
+    raise_findings(() if blocks else check_has_blocks(scheme, name, is_imported))
 
 
 def convert_for_inference(

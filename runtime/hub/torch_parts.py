@@ -30,6 +30,7 @@ from diamond.runtime.hub.graphs.graph import (
 from diamond.runtime.hub.graphs.interpreter import GATHER, run_graph
 from diamond.runtime.hub.graphs.loss_terms import LossTerms
 from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.graphs.torch_blocks import find_blocks
 from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
 
 # While PyTorch traces, `diamond.gather_batch` is this operator, of which it knows only
@@ -251,7 +252,8 @@ def convert_module(
         return source(*args, **kwargs)
 
     tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
-    model = _LiveModel(type(source).__name__, tensors, traces=traces)
+    name, blocks = type(source).__name__, find_blocks(source)
+    model = _LiveModel(name, tensors, blocks=blocks, traces=traces)
     module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
     # A run stores a description of its module that includes this list of layer types,
     # and refuses to resume if the description has changed.

@@ -1,7 +1,7 @@
 """Applies a model's `blocks`: unrolled or in a loop, and rematerialized.
 
-The built-in transformers call `apply_blocks`. Any other model has a `for` of its own,
-which `intercept_blocks` leads to the same function.
+The built-in transformers and PyTorch's models call `apply_blocks`. Any other model has
+a `for` of its own, which `intercept_blocks` leads to the same function.
 """
 
 import contextlib
@@ -25,6 +25,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.runtime.models.sharded_layers import derive_class
 from diamond.runtime.models.variables import Path, nest_by_strings, stringify_path
 
@@ -156,12 +157,18 @@ def _get_types(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: f"{jax.typeof(x).dtype}{list(jnp.shape(x))}", tree)
 
 
-def count_blocks(module: Any) -> int:
-    """Returns the length of a module's list of modules `blocks`, or 0 without one."""
+def locate_blocks(module: Any) -> tuple[str, int]:
+    """Returns the path and the number of a module's blocks, which is 0 without any.
+
+    They are its list of modules `blocks`, unless it has a method of this name.
+    """
+    if hasattr(module, "locate_blocks"):
+        return module.locate_blocks()  # type: ignore[no-any-return]
     blocks = getattr(module, "blocks", None)
     if not isinstance(blocks, nnx.List | list | tuple):
-        return 0
-    return len(blocks) * all(isinstance(b, nnx.Module) and callable(b) for b in blocks)
+        return BLOCKS, 0
+    are_modules = all(isinstance(b, nnx.Module) and callable(b) for b in blocks)
+    return BLOCKS, len(blocks) * are_modules
 
 
 def intercept_blocks(module: Any, remat: str, are_chained: bool) -> Any:

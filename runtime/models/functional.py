@@ -22,7 +22,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.step.task import BlockUse, Params
-from diamond.runtime.models.blocks import count_blocks
+from diamond.runtime.models.blocks import locate_blocks
 from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.sharded_layers import (
     PoolsVariables,
@@ -188,7 +188,8 @@ class _SplitModule(NamedTuple):
         constants: NNX state of the arrays outside any variable.
         statistic_paths: The variables that are `nnx.BatchNorm` running averages.
         table_paths: The parameters of `nnx.Embed` layers.
-        num_blocks: The length of `blocks`.
+        blocks_path: Where the module has its blocks.
+        num_blocks: How many they are.
     """
 
     graph: Any
@@ -197,6 +198,7 @@ class _SplitModule(NamedTuple):
     constants: Any
     statistic_paths: frozenset[Path]
     table_paths: tuple[Path, ...]
+    blocks_path: str
     num_blocks: int
 
 
@@ -219,7 +221,7 @@ def _split_module(module: nnx.Module) -> _SplitModule:
         constants,
         frozenset(statistic_paths),
         find_tables(module),
-        count_blocks(module),
+        *locate_blocks(module),
     )
 
 
@@ -340,6 +342,7 @@ def _make_functional(
         variables=variable_fns if variables else None,
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
         num_blocks=template.num_blocks,
+        block_use=BlockUse(path=template.blocks_path),
         frozen=frozenset(
             "/".join(stringify_path(path))
             for path, variable in flat_params.items()

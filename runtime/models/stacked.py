@@ -7,11 +7,12 @@ non-parameter state such as dropout keys.
 
 from functools import partial
 from operator import itemgetter
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, BlockOrder
+from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder, map_blocks
 from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Params
 from diamond.runtime.models.functional import FunctionalModule
@@ -28,31 +29,34 @@ def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> Functiona
         model: A model with a list `blocks` of identically shaped blocks.
         order: The model's block index for each row of the stack, or None for padding.
     """
-    # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
-    block_dims = jax.tree.map(
-        lambda names: (LAYERS, *names),
-        model.dims[BLOCKS]["0"],
-        is_leaf=lambda node: isinstance(node, tuple),
-    )
+    path = model.block_use.path
+    stack = partial(map_blocks, partial(_stack_blocks, order), path=path)
+    unstack = partial(map_blocks, partial(_unstack_blocks, order), path=path)
+
+    def stack_dims(blocks: Params) -> Any:
+        # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
+        return jax.tree.map(
+            lambda names: (LAYERS, *names),
+            blocks["0"],
+            is_leaf=lambda node: isinstance(node, tuple),
+        )
+
     variables = model.variables
-    if variables is not None:
-        variables = _stack_variables(variables, order)
     return model._replace(
-        init=lambda key: _stack_blocks(order, model.init(key)),
-        merge=lambda params: model.merge(_unstack_blocks(order, params)),
-        export=lambda params: model.export(_unstack_blocks(order, params)),
-        dims={**model.dims, BLOCKS: block_dims},
-        variables=variables,
+        init=lambda key: stack(model.init(key)),
+        merge=lambda params: model.merge(unstack(params)),
+        export=lambda params: model.export(unstack(params)),
+        dims=map_blocks(stack_dims, model.dims, path),
+        variables=variables and _stack_variables(variables, stack, unstack, path),
     )
 
 
-def _stack_variables(inner: VariableFunctions, order: BlockOrder) -> VariableFunctions:
+def _stack_variables(
+    inner: VariableFunctions, stack: Any, unstack: Any, path: str
+) -> VariableFunctions:
     """Wraps each function to take and return stacked trees."""
-    stack, unstack = partial(_stack_blocks, order), partial(_unstack_blocks, order)
-    are_statistics = dict(inner.are_statistics)
-    if BLOCKS in are_statistics:
-        # All blocks have the same structure, so the first stands for the stack.
-        are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
+    # All blocks have the same structure, so the first stands for the stack.
+    are_statistics = map_blocks(itemgetter("0"), inner.are_statistics, path)
     return VariableFunctions(
         init=lambda key: stack(inner.init(key)),
         merge=lambda params, tree, indices, axes: inner.merge(
@@ -64,27 +68,22 @@ def _stack_variables(inner: VariableFunctions, order: BlockOrder) -> VariableFun
     )
 
 
-def _stack_blocks(order: BlockOrder, tree: Params) -> Params:
-    if BLOCKS not in tree:  # A tree of variables may have no entry for blocks.
-        return tree
-    blocks = [
-        jax.tree.map(jnp.zeros_like, tree[BLOCKS]["0"])
+def _stack_blocks(order: BlockOrder, blocks: Params) -> Any:
+    rows = [
+        jax.tree.map(jnp.zeros_like, blocks["0"])
         if block_index is None
-        else tree[BLOCKS][str(block_index)]
+        else blocks[str(block_index)]
         for block_index in order
     ]
-    return {**tree, BLOCKS: jax.tree.map(_stack_leaves, *blocks)}
+    return jax.tree.map(_stack_leaves, *rows)
 
 
-def _unstack_blocks(order: BlockOrder, tree: Params) -> Params:
-    if BLOCKS not in tree:
-        return tree
-    blocks = {
-        str(block_index): jax.tree.map(itemgetter(row), tree[BLOCKS])
+def _unstack_blocks(order: BlockOrder, stack: Params) -> Params:
+    return {
+        str(block_index): jax.tree.map(itemgetter(row), stack)
         for row, block_index in enumerate(order)
         if block_index is not None
     }
-    return {**tree, BLOCKS: blocks}
 
 
 def _stack_leaves(*leaves: jax.Array) -> jax.Array:

@@ -20,6 +20,11 @@ from typing import Any
 import jax
 import numpy as np
 
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BlockPlace,
+    lift_blocks,
+    lower_blocks,
+)
 from diamond.compiler.step.task import Mean, Task
 from diamond.dsl.vocabulary import Cast, Int8, Pipeline, Rotated, Scheme, Sequence
 from diamond.runtime.reference import batches
@@ -111,6 +116,7 @@ def _compute_loss(
     """Returns `((loss, aux), new variables)` for one microbatch."""
     pipeline = find_strategy(scheme, Pipeline)
     assert pipeline is not None
+    params, variables = (lift_blocks(x, parts.path) for x in (params, variables))
     num_rows = len(jax.tree.leaves(params[_BLOCKS])[0])
     # Chunks are dealt to the stages in turn. The stack has equally many rows for each
     # stage, of which the last ones stay unused in a stage with fewer blocks.
@@ -146,7 +152,9 @@ def _compute_loss(
             x = cross(x)
         row = first_row + offset
         block, own = jax.tree.map(itemgetter(row), (params[_BLOCKS], block_vars))
-        (x, aux_loss), new_vars[row] = parts.block(block, own, x, batch)
+        (x, aux_loss), new_vars[row] = parts.block(
+            block, own, x, batch, BlockPlace(depth, end_vars)
+        )
         aux_losses.append(0 if aux_loss is None else aux_loss)
     metrics, new_variables = parts.head_loss(ends, end_vars, x, batch)
     if block_vars:
@@ -156,6 +164,7 @@ def _compute_loss(
         ]
         stacked = jax.tree.map(_stack, *rows)
         new_variables = {**new_variables, _BLOCKS: stacked}
+    new_variables = lower_blocks(new_variables, parts.path)
     return (metrics.pop("loss") + sum(aux_losses), metrics), new_variables
 
 

@@ -33,7 +33,12 @@ from diamond.compiler.parallelism.layers.block_loop import (
     make_feed,
 )
 from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    drop_blocks,
+    lift_blocks,
+    lower_blocks,
+)
 from diamond.compiler.step.task import (
     Batch,
     BatchShapes,
@@ -80,12 +85,14 @@ def route_blocks(
         trace_init(model.init),
         dict(shapes),
     )
-    reason = ""
+    reason, path = "", model.block_use.path
     if wants_chain:
         chained = _intercept(model, train.remat, True)
         try:
             use = _probe(chained, loss, *arguments)
-            return chained._replace(block_use=use._replace(is_deep=wants_loop))
+            return chained._replace(
+                block_use=use._replace(is_deep=wants_loop, path=path)
+            )
         except NoLoopError as error:
             reason = str(error)
         # While the blocks are gathered into a loop, a call of one returns a placeholder
@@ -106,7 +113,7 @@ def route_blocks(
     names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
     if train.remat != "none" and BLOCK_INPUT not in names:
         raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
-    first, *rest = [*arguments[0].get(BLOCKS, {}).values()] or [None]
+    first, *rest = [*lift_blocks(arguments[0], path).get(BLOCKS, {}).values()] or [None]
     # Warn only if all blocks have equal shapes. Those of a ResNet differ by design, and
     # could never form a loop.
     if wants_loop and rest and all(block == first for block in rest):
@@ -114,7 +121,7 @@ def route_blocks(
             f"the model's {model.num_blocks} blocks are compiled one by one, which "
             f"takes longer than a loop, because {reason}"
         )
-    return unrolled._replace(block_use=BlockUse(reason))
+    return unrolled._replace(block_use=BlockUse(reason, path=path))
 
 
 def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -154,8 +161,9 @@ def _probe(
         NoLoopError: If the blocks cannot be a loop at all.
     """
     tables = {path.partition("/")[0] for path in model.tables}
+    params = lift_blocks(params, model.block_use.path)
     if BLOCKS in tables or BLOCKS not in params:
-        raise NoLoopError("they have an `nnx.Embed`, or no parameters")
+        raise NoLoopError("they have an `nnx.Embed`, or are no list with parameters")
     are_untouched: list[bool] = []
 
     def run(params: Params, batch: Batch) -> Any:
@@ -192,6 +200,7 @@ def _probe(
                 raise NoLoopError("they call `diamond.gather_batch`")
             return x
 
+        params = lower_blocks(params, model.block_use.path)
         modules = [model.merge(params)]
         # A model with state, such as batch statistics, may run other code in training
         # than in evaluation, so both modes are traced.

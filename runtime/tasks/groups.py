@@ -23,9 +23,10 @@ import optax
 from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
+    count_rows,
     unstack_blocks,
 )
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Params, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
@@ -50,8 +51,8 @@ class ParamGroups:
     """
 
     def __init__(self, train: Train, model: FunctionalModule, num_stacked: int) -> None:
-        params = trace_init(model.init)
-        separate = unstack_blocks(params, num_stacked) if num_stacked else params
+        params, at = trace_init(model.init), model.block_use.path
+        separate = unstack_blocks(params, num_stacked, at) if num_stacked else params
         leaves = jax.tree.leaves_with_path(separate)
         self._train, self._shapes = train, {format_path(k): x for k, x in leaves}
         raise_findings(check_group_paths(train, list(self._shapes)))
@@ -62,21 +63,22 @@ class ParamGroups:
         if model.frozen and all(group.frozen for [group] in self._groups.values()):
             raise ValueError("all parameters are frozen: set `requires_grad` on some")
         if num_stacked:
-            num_rows = len(jax.tree.leaves(params[BLOCKS])[0])
+            num_rows = count_rows(params, at)
             rows = model.export(jax.tree.map(lambda _: np.arange(num_rows), params))
-            blocks = {int(jax.tree.leaves(x)[0]): i for i, x in rows[BLOCKS].items()}
+            rows = lift_blocks(rows, at)[BLOCKS]
+            blocks = {int(jax.tree.leaves(x)[0]): i for i, x in rows.items()}
             # A row of padding is never read, so the first block's group will do for it.
             order = [blocks.get(row, 0) for row in range(num_rows)]
-            for name in flatten_mapping(params[BLOCKS], sep="/"):
-                self._add_stack(name, order)
+            for name in flatten_mapping(lift_blocks(params, at)[BLOCKS], sep="/"):
+                self._add_stack(at, name, order)
 
-    def _add_stack(self, name: str, order: list[int]) -> None:
-        groups = [self._groups[f"{BLOCKS}/{index}/{name}"][0] for index in order]
-        self._groups[f"{BLOCKS}/{name}"] = groups
+    def _add_stack(self, at: str, name: str, order: list[int]) -> None:
+        groups = [self._groups[f"{at}/{index}/{name}"][0] for index in order]
+        self._groups[f"{at}/{name}"] = groups
         if len({(self._label(group), group.anew) for group in groups}) > 1:
             finding = Finding(
                 "D156",
-                f"`pipeline` keeps `{BLOCKS}/*/{name}` in one array, so blocks cannot "
+                f"`pipeline` keeps `{at}/*/{name}` in one array, so blocks cannot "
                 "differ in `frozen`, `optimizer`, `anew` or `targets`",
                 GROUPS if self._train.groups else ("train", "adapt"),
                 help="give blocks their own `rate`: at 0, they stay as they are",

@@ -92,7 +92,7 @@ def make_stage_parts(
         state = casts.params(params), variables, batch
         return run(stages.ends, *state, lambda ends: stages.embed(ends, call))
 
-    def block(params: Params, variables: Params, x: jax.Array, batch: Batch) -> Any:
+    def block(params: Params, variables: Params, x: Any, batch: Batch, *_: Any) -> Any:
         arguments = stages.find_arguments(find_model_call(loss, casts.batch(batch)))
         # The reference engine has all tokens, and says which of them route together.
         if ROUTING_GROUPS in batch:

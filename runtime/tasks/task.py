@@ -13,6 +13,7 @@ import optax
 from flax import nnx
 
 from diamond.compiler.collector import pause_collector
+from diamond.compiler.offload.sections import NoSectionsError
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_saved_blocks,
@@ -21,15 +22,20 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
-from diamond.dsl.legality.finding import LegalityError
-from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
+from diamond.dsl.legality.finding import LegalityError, raise_findings
+from diamond.dsl.legality.parallelism.pipeline_module import (
+    check_module_parts,
+    check_own_depth,
+    check_unsharded,
+    report_uncut,
+)
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.models import ModuleFactory, functionalize
+from diamond.runtime.models import FunctionalModule, ModuleFactory, functionalize
 from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
@@ -45,6 +51,7 @@ from diamond.runtime.tasks.user_code.pipeline_checks import (
     describe_parts,
     find_unsupported_variable,
 )
+from diamond.runtime.tasks.user_code.section_parts import make_section_parts
 from diamond.runtime.tasks.user_code.user_pipeline import (
     expose_blocks,
     make_stages,
@@ -124,30 +131,34 @@ def _make_pipeline_task(
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
         raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
-    parts = inspect_module(model, describe_parts)
-    if findings := tuple(check_module_parts(scheme, parts)):
-        raise LegalityError(findings)
-    train = scheme.train
-    axis, strategy = pipeline
-    module = split_module(model, parts)
+    train, (axis, strategy) = scheme.train, pipeline
+    objective = make_objective(train, loss, inputs, model=model)
+    if inspect_module(model, lambda module: hasattr(module, "locate_blocks")):
+        raise_findings(check_unsharded(scheme, axis))
+        full, name = functionalize(model), "the model"
+        # A model is made to offer its blocks one by one under this setting.
+        by_blocks = replace(train, offload="parameters", remat="none")
+        whole = build_task(by_blocks, full, objective, optimizer, 0, inputs, shapes)
+        try:
+            parts = make_section_parts(whole, full.num_blocks, train.remat, shapes)
+        except NoSectionsError as error:
+            raise LegalityError((report_uncut(axis, error.reason),)) from None
+        raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
+        stacked, stage_blocks = _stack_blocks(scheme, strategy, full, name)
+        task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
+        return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=stage_blocks)
+    described = inspect_module(model, describe_parts)
+    raise_findings(check_module_parts(scheme, described))
+    module = split_module(model, described)
     if problem := inspect_module(model, find_unsupported_variable):
         raise ValueError(
             f"`pipeline over {axis.name}` supports only parameters, dropout state and "
             f"batch statistics within the parts of a user-defined model: {problem} in "
             f"`{module.name}`; use `zero over {axis.name}`"
         )
-
-    # Stack the blocks' parameters in stage order, so that sharding the leading dim
-    # gives each stage its blocks.
-    stage_blocks = count_stage_blocks(replace(scheme, model=None), module.num_blocks)
-    order = order_stacked_blocks(stage_blocks, strategy.chunks)
-    if order != order_saved_blocks(scheme, len(order)):
-        raise ValueError(
-            f"`{module.name}` replaces the scheme's `transformer`, by whose unequal "
-            "stages a checkpoint would be read: remove `model` from the scheme"
-        )
-    stacked = with_stacked_blocks(module.full, order)
-    objective = make_objective(train, loss, inputs, model=model)
+    stacked, stage_blocks = _stack_blocks(
+        scheme, strategy, module.full, f"`{module.name}`"
+    )
     stages = make_stages(module, objective.casts)
     stacked = expose_blocks(stacked, stages)
     task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
@@ -155,3 +166,19 @@ def _make_pipeline_task(
     task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=stage_blocks)
     check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
     return task
+
+
+def _stack_blocks(
+    scheme: Scheme, strategy: Pipeline, model: FunctionalModule, name: str
+) -> tuple[FunctionalModule, tuple[int, ...]]:
+    """Returns a model with stacked blocks, and the number of blocks of each stage."""
+    # The blocks' parameters are stacked in stage order, so that sharding the leading
+    # dim gives each stage its blocks.
+    stage_blocks = count_stage_blocks(replace(scheme, model=None), model.num_blocks)
+    order = order_stacked_blocks(stage_blocks, strategy.chunks)
+    if order != order_saved_blocks(scheme, len(order)):
+        raise ValueError(
+            f"{name} replaces the scheme's `transformer`, by whose unequal stages a "
+            "checkpoint would be read: remove `model` from the scheme"
+        )
+    return with_stacked_blocks(model, order), stage_blocks

@@ -67,7 +67,7 @@ def make_optimizer(
     `override` is the user's optax optimizer, if any. `num_stacked` is the number of
     blocks that a pipeline has stacked, or 0.
     """
-    params = trace_init(model.init)
+    params, path = trace_init(model.init), model.block_use.path
     groups = ParamGroups(train, model, num_stacked)
     has_groups = bool(train.groups or train.adapt or model.frozen)
     calls = [group.optimizer for group in train.groups if group.optimizer]
@@ -99,7 +99,7 @@ def make_optimizer(
         layout: ParamLayout | None = None, numbers: Any = None, dims: Any = model.dims
     ) -> Optimizer:
         joined = join(layout, numbers, dims)
-        joined = vmap_over_blocks(joined, num_stacked) if is_by_blocks else joined
+        joined = vmap_over_blocks(joined, num_stacked, path) if is_by_blocks else joined
         return groups.apply_rates(joined, layout) if has_groups else joined
 
     def describe(dims: Any = model.dims) -> str:
@@ -118,7 +118,7 @@ def make_optimizer(
     for call in calls if is_opaque or train.adapt is None else ():
         check_mask(
             call,
-            unstack_blocks(params, num_stacked) if is_by_blocks else params,
+            unstack_blocks(params, num_stacked, path) if is_by_blocks else params,
         )
     if is_opaque:
         check_user_optimizer(optimizer, params)

@@ -21,7 +21,11 @@ from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.offload.sections import NoSectionsError, Sections, select_block
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    drop_blocks,
+    lift_blocks,
+)
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.program.estimation.count_work import count_work
 from diamond.compiler.program.measure import trace_model
@@ -84,15 +88,25 @@ class StageFunction:
             its result.
         shapes: The shapes of that tree. Only those of its first block are read.
         scheme: Says how blocks are recomputed, and where the model has bottlenecks.
+        path: Where the model has its blocks.
     """
 
     def __init__(
-        self, function: Callable[[Params, Batch], Any], shapes: Params, scheme: Scheme
+        self,
+        function: Callable[[Params, Batch], Any],
+        shapes: Params,
+        scheme: Scheme,
+        path: str,
     ) -> None:
-        self.sections = Sections(function, select_block(shapes, 0), len(shapes[BLOCKS]))
+        self.path, self.num_blocks = path, len(lift_blocks(shapes, path)[BLOCKS])
+        layers = select_block(shapes, 0, path)
+        self.sections = Sections(function, layers, self.num_blocks, path)
         self._remat, self._bottleneck = scheme.train.remat, get_bottleneck(scheme)
         # With `jit`, the blocks that compute the same function share a trace.
-        self._apply_block = jax.jit(self.sections.block, static_argnums=3, inline=True)
+        static = () if self._bottleneck is None else 3
+        self._apply_block = jax.jit(
+            self.sections.block, static_argnums=static, inline=True
+        )
 
     def __call__(self, part: StagePart, layers: Params, x: Tree, batch: Batch) -> Any:
         """Returns the next stage's input, or the function's result at the last stage.
@@ -100,7 +114,7 @@ class StageFunction:
         `layers` has the stage's parameters and the model's variables. `x` lists the
         arrays that enter the stage's first block, and is None at the first stage.
         """
-        others = drop_blocks(layers)
+        others = drop_blocks(lift_blocks(layers, self.path))
         if part.is_first:
             x = self.sections.embed(others, None, batch)
         for index in part.blocks:
@@ -110,12 +124,12 @@ class StageFunction:
 
     def apply_block(self, layers: Params, index: int, x: Tree, batch: Batch) -> Tree:
         """Applies the block at `index`, with any bottleneck just before or after it."""
-        kind = 0
+        kind = index
         if self._bottleneck is not None:
             every = self._bottleneck.every
             # All blocks in the middle of a segment compute what the second one does.
             kind = index if index % every in (0, every - 1) else 1
-        return self._apply_block(select_block(layers, index), x, batch, kind)
+        return self._apply_block(select_block(layers, index, self.path), x, batch, kind)
 
     def trace_input(self, batch: Any) -> Tree:
         """Returns the shapes of the arrays that pass from one block to the next."""
@@ -143,10 +157,11 @@ def cut_model(
     shapes, scheme = trace_model(task), hosted.scheme
     loss = make_section_loss(make_local_loss((), UNSHARDED, task), task)
     try:
-        _check_task(task, shapes)
-        train = StageFunction(loss, shapes, scheme)
+        path = task.block_use.path
+        _check_task(task, lift_blocks(shapes, path))
+        train = StageFunction(loss, shapes, scheme, path)
         train.sections.check(train_batch)
-        measure = StageFunction(task.measure, shapes, scheme)
+        measure = StageFunction(task.measure, shapes, scheme, path)
         counts = _count_blocks(hosted, train, shapes, train_batch)
         stops = list(itertools.accumulate(counts))
         parts = []
@@ -220,7 +235,7 @@ def _count_blocks(
     hosted: HostedPipeline, function: StageFunction, shapes: Params, batch: Any
 ) -> tuple[int, ...]:
     """Returns the number of blocks of each stage."""
-    num_blocks = len(shapes[BLOCKS])
+    num_blocks = function.num_blocks
     counts = count_stage_blocks(hosted.scheme, num_blocks)
     if sum(counts) != num_blocks or min(counts) < 1:
         raise ValueError(
@@ -236,7 +251,7 @@ def _count_blocks(
         work = count_work(_trace_live(section, shapes, x, batch)[0])
         return work.product_flops + work.elements
 
-    head = count_flops(lambda p, *rest: function.sections.head(drop_blocks(p), *rest))
+    head = count_flops(functools.partial(function, StagePart(range(1, 1), True)))
     block = count_flops(lambda p, *rest: function.apply_block(p, 0, *rest))
     bottleneck = get_bottleneck(hosted.scheme)
     return balance_blocks(counts, head / block, bottleneck.every if bottleneck else 1)
@@ -249,7 +264,7 @@ def _find_read(
     x = function.trace_input(batch)
     _, is_read = _trace_live(functools.partial(function, part), shapes, x, batch)
     flags = jax.tree.unflatten(jax.tree.structure((shapes, x, batch)), is_read)[0]
-    own = tuple(f"{BLOCKS}/{index}/" for index in part.blocks)
+    own = tuple(f"{function.path}/{index}/" for index in part.blocks)
     by_path = flatten_mapping(flags, sep="/").items()
     return frozenset(path for path, flag in by_path if flag or path.startswith(own))
 

@@ -99,9 +99,10 @@ class StagePasses:
         shapes = join_trees(params, trace_init(get_variables_init(task)))
         assert model.loss is not None
         loss = make_section_loss(model.loss, task, plan.accumulate)
-        self._train = StageFunction(loss, shapes, hosted.scheme)
+        path = task.block_use.path
+        self._train = StageFunction(loss, shapes, hosted.scheme, path)
         measure = make_device_measure(context._replace(task=task))
-        self._measure = StageFunction(measure, shapes, hosted.scheme)
+        self._measure = StageFunction(measure, shapes, hosted.scheme, path)
 
     def split_batch(self, batch: Batch) -> Batch:
         """Returns a device's microbatches. Must run inside `shard_map`.

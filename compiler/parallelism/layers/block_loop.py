@@ -67,8 +67,8 @@ class LoopSettings(NamedTuple):
         replace_blocks: Takes the place of all blocks. It gets the first of them as a
             function, and its input.
         compares_blocks: Whether to verify that all blocks compute one function.
-        block_index: The block for which `replace_blocks` calls its function. It matters
-            only to a model with bottlenecks, and may be traced.
+        block_index: The block for which `replace_blocks` calls its function. It may be
+            traced, and matters only to bottlenecks and to PyTorch's models.
     """
 
     is_enabled: bool = True

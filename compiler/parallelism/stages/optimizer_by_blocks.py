@@ -7,13 +7,18 @@ the vmap. A stack entry is a different block on every stage, so it is presented 
 all block names at once, and the optimizer must treat all blocks alike.
 """
 
+from functools import partial
 from typing import Any
 
 import jax
 import optax
 
 from diamond.compiler.parallelism.optimizer_state import map_param_trees
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    lift_blocks,
+    map_blocks,
+)
 
 Tree = Any
 
@@ -26,13 +31,14 @@ class _MaskedPerBlock(optax.MaskedNode):  # type: ignore[misc]
 
 
 def vmap_over_blocks(
-    optimizer: optax.GradientTransformation, num_blocks: int
+    optimizer: optax.GradientTransformation, num_blocks: int, path: str = BLOCKS
 ) -> optax.GradientTransformation:
     """Wraps an optimizer for the unstacked model to accept stacked blocks.
 
     Args:
         optimizer: An elementwise optimizer that treats all blocks alike.
         num_blocks: Number of blocks in the full model.
+        path: Where the model has its blocks.
 
     Returns:
         A transformation whose per-parameter state is stacked like the parameters.
@@ -48,25 +54,28 @@ def vmap_over_blocks(
     """
     block_names = [str(index) for index in range(num_blocks)]
 
-    def expand_blocks(tree: Tree) -> Tree:
+    def expand(block: Tree) -> Tree:
         """Repeats a single block under the name of every block."""
-        block = tree[BLOCKS]
         if isinstance(block, _MaskedPerBlock):
             block = optax.MaskedNode()
         elif not isinstance(block, dict):
-            return tree  # One `MaskedNode` already covers all blocks.
-        return {**tree, BLOCKS: dict.fromkeys(block_names, block)}
+            return block  # One `MaskedNode` already covers all blocks.
+        return dict.fromkeys(block_names, block)
 
-    def collapse_blocks(tree: Tree) -> Tree:
-        """Inverts `expand_blocks`. The discarded duplicates become dead code."""
-        if not isinstance(tree[BLOCKS], dict):
-            return tree
-        block = tree[BLOCKS][block_names[0]]
-        return {**tree, BLOCKS: block if isinstance(block, dict) else _MaskedPerBlock()}
+    def collapse(blocks: Tree) -> Tree:
+        """Inverts `expand`. The discarded duplicates become dead code."""
+        if not isinstance(blocks, dict):
+            return blocks
+        block = blocks[block_names[0]]
+        return block if isinstance(block, dict) else _MaskedPerBlock()
+
+    expand_blocks = partial(map_blocks, expand, path=path)
+    collapse_blocks = partial(map_blocks, collapse, path=path)
+    make_axes = partial(_make_vmap_axes, path=path)
 
     def find_state_axes(state: Tree, params: Tree) -> Tree:
         # State that belongs to no parameter, such as a step count, is not mapped.
-        return map_param_trees(_make_vmap_axes, state, params, lambda _: None)
+        return map_param_trees(make_axes, state, params, lambda _: None)
 
     def init_block(params: Tree) -> Tree:
         """Initializes the state for one entry of the stack. Runs under `vmap`."""
@@ -86,14 +95,16 @@ def vmap_over_blocks(
         if not isinstance(params, dict):
             return optimizer.init(params)
         # Trace one block first, since `out_axes` needs the structure of the state.
-        block_state = jax.eval_shape(lambda p: init_block(_take_first_block(p)), params)
+        block_state = jax.eval_shape(
+            lambda p: init_block(_take_first_block(p, path)), params
+        )
         state_axes = find_state_axes(block_state, params)
-        return jax.vmap(init_block, (_make_vmap_axes(params),), state_axes)(params)
+        return jax.vmap(init_block, (make_axes(params),), state_axes)(params)
 
     def update(gradients: Tree, state: Tree, params: Tree) -> Tree:
         if not isinstance(gradients, dict):
             return optimizer.update(gradients, state, params)
-        param_axes = _make_vmap_axes(gradients)
+        param_axes = make_axes(gradients)
         state_axes = find_state_axes(state, gradients)
         in_axes = (param_axes, state_axes, param_axes)
         update_stack = jax.vmap(update_block, in_axes, (param_axes, state_axes))
@@ -102,7 +113,7 @@ def vmap_over_blocks(
     return optax.GradientTransformation(init, update)
 
 
-def unstack_blocks(params: Tree, num_blocks: int = 0) -> Tree:
+def unstack_blocks(params: Tree, num_blocks: int = 0, path: str = BLOCKS) -> Tree:
     """Returns `ShapeDtypeStruct`s of the unstacked model, given stacked `params`.
 
     `num_blocks` is needed if the stack has padding, or is only one stage's part.
@@ -112,25 +123,35 @@ def unstack_blocks(params: Tree, num_blocks: int = 0) -> Tree:
         >>> unstack_blocks(stacked)["blocks"]["1"]["w"].shape
         (3,)
     """
-    num_blocks = num_blocks or jax.tree.leaves(params[BLOCKS])[0].shape[0]
-    shapes = jax.eval_shape(_take_first_block, params)
-    return {**shapes, BLOCKS: {str(i): shapes[BLOCKS] for i in range(num_blocks)}}
+    num_blocks = num_blocks or count_rows(params, path)
+    shapes = jax.eval_shape(partial(_take_first_block, path=path), params)
+    return map_blocks(lambda x: {str(i): x for i in range(num_blocks)}, shapes, path)
 
 
-def drop_padding(params: Tree, num_blocks: int) -> Tree:
+def count_rows(params: Tree, path: str) -> int:
+    """Returns the number of rows in the stack of blocks at `path`."""
+    return len(jax.tree.leaves(lift_blocks(params, path)[BLOCKS])[0])
+
+
+def drop_padding(params: Tree, num_blocks: int, path: str = BLOCKS) -> Tree:
     """Returns the shapes of stacked `params` with exactly one row for each block."""
 
     def shorten(x: Any) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct((num_blocks, *x.shape[1:]), x.dtype)
 
-    return {**params, BLOCKS: jax.tree.map(shorten, params[BLOCKS])}
+    return map_blocks(partial(jax.tree.map, shorten), params, path)
 
 
-def _take_first_block(params: Tree) -> Tree:
+def _take_first_block(params: Tree, path: str) -> Tree:
     """Replaces the stack of blocks with its first entry."""
-    return {**params, BLOCKS: jax.tree.map(lambda leaf: leaf[0], params[BLOCKS])}
+    return map_blocks(partial(jax.tree.map, lambda leaf: leaf[0]), params, path)
 
 
-def _make_vmap_axes(tree: Tree) -> dict[str, int | None]:
+def _make_vmap_axes(tree: Tree, path: str) -> Tree:
     """Returns `vmap` axes that map over the blocks and broadcast everything else."""
-    return {name: 0 if name == BLOCKS else None for name in tree}
+    first, _, rest = path.partition("/")
+    if not path or not isinstance(tree, dict):
+        return 0
+    return {
+        k: _make_vmap_axes(x, rest) if k == first else None for k, x in tree.items()
+    }

@@ -31,6 +31,16 @@ BlockOutput = tuple[jax.Array, jax.Array | None]
 BlockOrder = tuple[int | None, ...]
 
 
+class BlockPlace(NamedTuple):
+    """A block's `index` in the model, and the `variables` outside all blocks.
+
+    A PyTorch model has one random key for all blocks, and needs both for its dropout.
+    """
+
+    index: Any = 0
+    variables: Any = None
+
+
 class PipelineParts(NamedTuple):
     """A model and its loss, split into the pure functions that pipeline stages call.
 
@@ -41,25 +51,69 @@ class PipelineParts(NamedTuple):
     Attributes:
         embed: `(params, variables, batch) -> (x, variables)`. Computes the input of the
             first block.
-        block: `(params, variables, x, batch) -> ((y, aux_loss), variables)`. Applies
-            one unstacked block. `y` has the shape of `x`, and `aux_loss` is added to
-            the microbatch's mean loss unless None.
+        block: `(params, variables, x, batch, place) -> ((y, aux_loss), variables)`.
+            Applies one unstacked block at a `BlockPlace`. `y` has the shape of `x`, and
+            `aux_loss` is added to the microbatch's mean loss unless None.
         head_loss: `(params, variables, y, batch) -> (metrics, variables)`. Computes
             the microbatch's mean "loss", and any auxiliary metrics, from the output of
             the last block.
         bottlenecks: The model's narrow boundaries, if it has any. Each chunk then
             consists of whole segments, and only narrow tensors pass between chunks.
+        path: Where the model has its blocks.
     """
 
     embed: Callable[[Any, Any, Any], tuple[jax.Array, Any]]
-    block: Callable[[Any, Any, jax.Array, Any], tuple[BlockOutput, Any]]
+    block: Callable[..., tuple[BlockOutput, Any]]
     head_loss: Callable[[Any, Any, jax.Array, Any], tuple[dict[str, Any], Any]]
     bottlenecks: Bottlenecks | None = None
+    path: str = BLOCKS
 
 
 def drop_blocks(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the entries outside the blocks, such as the embedding and the head."""
     return {name: subtree for name, subtree in tree.items() if name != BLOCKS}
+
+
+def lift_blocks(tree: Any, path: str) -> Any:
+    """Moves the blocks at `path` to the key `blocks`, where a Flax model has them.
+
+    A PyTorch model keeps its own names, and so has its blocks at a path such as
+    `model/layers`. Code that runs blocks one at a time lifts them first, and calls
+    `lower_blocks` before a tree goes back to the model or into the training state.
+
+    Example:
+        >>> lift_blocks({"model": {"layers": {"0": 1}, "norm": 2}}, "model/layers")
+        {'model': {'norm': 2}, 'blocks': {'0': 1}}
+    """
+    first, _, rest = path.partition("/")
+    if path == BLOCKS or not isinstance(tree, Mapping) or first not in tree:
+        return tree
+    others = {name: x for name, x in tree.items() if name != first}
+    inner = lift_blocks(tree[first], rest) if rest else {BLOCKS: tree[first]}
+    if not isinstance(inner, Mapping) or BLOCKS not in inner:
+        return tree
+    kept = drop_blocks(inner)
+    return others | ({first: kept} if kept else {}) | {BLOCKS: inner[BLOCKS]}
+
+
+def lower_blocks(tree: Any, path: str) -> Any:
+    """Inverts `lift_blocks`."""
+    if path == BLOCKS or not isinstance(tree, Mapping) or BLOCKS not in tree:
+        return tree
+    first, _, rest = path.partition("/")
+    inner = tree[BLOCKS]
+    if rest:
+        inner = lower_blocks({**tree.get(first, {}), BLOCKS: inner}, rest)
+    return drop_blocks(tree) | {first: inner}
+
+
+def map_blocks(function: Callable[[Any], Any], tree: Any, path: str = BLOCKS) -> Any:
+    """Returns a tree with `function` applied to its blocks at `path`, if it has any."""
+    first, _, rest = path.partition("/")
+    if not isinstance(tree, Mapping) or first not in tree:
+        return tree
+    own = map_blocks(function, tree[first], rest) if rest else function(tree[first])
+    return {**tree, first: own}
 
 
 def order_stacked_blocks(stage_blocks: Sequence[int], num_chunks: int) -> BlockOrder:

@@ -27,6 +27,7 @@ from diamond.compiler.parallelism.stages.split_backward import (
 )
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockOutput,
+    BlockPlace,
     PipelineParts,
     find_first_block,
 )
@@ -375,8 +376,8 @@ class Stage:
         new_vars = []
         num_rows = len(jax.tree.leaves(params.blocks)[0])
         necks, ends = self.parts.bottlenecks, {**self.end_params, **params.ends}
+        first = find_first_block(self.stage_blocks, num_rows, work.position)
         if necks:
-            first = find_first_block(self.stage_blocks, num_rows, work.position)
             starts = range(0, num_rows, necks.every)
             segments = [jnp.int32(first + start) // necks.every for start in starts]
 
@@ -385,7 +386,8 @@ class Stage:
             if necks and row % necks.every == 0:
                 segment = segments[row // necks.every]
                 x, anchor = necks.enter_segment(ends, segment, x, batch)
-            (x, aux_loss), own = self.parts.block(block, own, x, batch)
+            place = BlockPlace(first + row, self.variables.ends)
+            (x, aux_loss), own = self.parts.block(block, own, x, batch, place)
             if necks and (row + 1) % necks.every == 0:
                 x = necks.leave_segment(ends, segments[row // necks.every], x, anchor)
             return aux_loss, own, x, anchor

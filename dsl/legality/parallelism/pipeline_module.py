@@ -68,31 +68,36 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
         ('D101', 'at least one block for each stage')
     """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        # These strategies need the sharding-aware layers of built-in models.
-        strategies = iter_active_strategies(scheme, Tensor, Sequence, Expert, Features)
-        for sharding_axis, strategy in strategies:
-            yield report_stage_conflict(
-                axis,
-                ("parallelism", sharding_axis.name),
-                f"`{term_name(strategy)}`",
-                "the layers of your model do not support sharding",
-                "`zero` or replicas",
-            )
+        yield from check_unsharded(scheme, axis)
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
         if not parts.missing_parts:
-            yield from _check_depth(scheme, axis, pipeline, parts)
+            name = f"`{parts.name}`"
+            yield from check_own_depth(scheme, axis, pipeline, len(parts.blocks), name)
 
 
-def _check_depth(
-    scheme: Scheme, axis: Axis, pipeline: Pipeline, parts: ModuleParts
+def check_unsharded(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
+    """Refuses to shard the layers of a user's model within the stages of `axis`."""
+    # These strategies need the sharding-aware layers of built-in models.
+    strategies = iter_active_strategies(scheme, Tensor, Sequence, Expert, Features)
+    for sharding_axis, strategy in strategies:
+        yield report_stage_conflict(
+            axis,
+            ("parallelism", sharding_axis.name),
+            f"`{term_name(strategy)}`",
+            "the layers of your model do not support sharding",
+            "`zero` or replicas",
+        )
+
+
+def check_own_depth(
+    scheme: Scheme, axis: Axis, pipeline: Pipeline, num_blocks: int, name: str
 ) -> Iterator[Finding]:
     """Requires the module's blocks to fit the stages, and unequal ones to be listed.
 
     A checkpoint is read without the module, so the scheme must say where it was cut.
     """
-    num_blocks, setting = len(parts.blocks), f"`blocks` of `{parts.name}`"
-    findings = list(check_depth(axis, pipeline, num_blocks, setting))
+    findings = list(check_depth(axis, pipeline, num_blocks, f"`blocks` of {name}"))
     yield from findings
     if num_blocks % axis.size and not (findings or pipeline.blocks):
         counts = count_stage_blocks(replace(scheme, model=None), num_blocks)
@@ -161,6 +166,16 @@ def report_unequal_blocks(axis: Axis, message: str) -> Finding:
     expected = "identical blocks that preserve the shape of their input"
     advice = "move the differences to `embed` or `head`"
     return _report_bad_module(axis, message, expected, advice, code="D124")
+
+
+def report_uncut(axis: Axis, reason: str) -> Finding:
+    """Returns the error about a PyTorch model that cannot be cut between its blocks."""
+    return _report_bad_module(
+        axis,
+        f"`pipeline over {axis.name}` cuts the model between its blocks, but {reason}",
+        "a list of blocks with equal tensors, each applied to the one before",
+        USE_ZERO_ADVICE,
+    )
 
 
 def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:

@@ -43,6 +43,10 @@ class Imported(Term):
     has changed. The digest is the SHA-256 of what `sha256sum` prints for the files,
     sorted by name.
 
+    The graph names the model's repeated blocks, which `remat`, `pipeline` and `offload
+    = parameters` need. A folder whose `preprocessing.json` has `"format": 1` names
+    none, and trains only without these settings.
+
     Diamond runs no code from the folder. The format of a graph has no loops, and a
     graph with more than 100,000 operations or 20,000 tensors is refused. A folder from
     a stranger can still ask for more memory or time than a host has.

@@ -6,12 +6,15 @@ is converted in these steps:
 1. `tracing.py` records the model's code as a graph of ATen operators, once for training
    and once for evaluation. Meanwhile, `torch_guards.py` watches for code whose effect
    the graph would lose, and `torch_state.py` for state that a module keeps in Python.
-   `loss_terms.py` then finds the sums and counts in the graph of a loss.
+   `torch_blocks.py` finds the model's repeated blocks, and `loss_terms.py` the sums and
+   counts in the graph of a loss.
 2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
 3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
    trains like any other.
-4. When that module is called, `interpreter.py` runs the graph, with one JAX function
-   from `operators/` for each node. JAX differentiates and compiles the result.
+4. When that module is called, `pieces.py` cuts the graph between the blocks, and
+   `block_calls.py` runs the pieces in turn, with the blocks in a loop if they allow it.
+5. `interpreter.py` runs each piece, with one JAX function from `operators/` for each
+   node. JAX differentiates and compiles the result.
 
 Start with `graph.py`, which defines the data structures, and then read
 `interpreter.py`.

@@ -6,7 +6,10 @@ graph for training and one for evaluation, since dropout and batch normalization
 between the two. The values of the weights are kept elsewhere.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+import functools
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -136,6 +139,37 @@ class GraphModel:
     graphs: Mapping[str, Graph] = field(default_factory=dict)
     blocks: tuple[str, ...] = ()
 
+    @functools.cached_property
+    def main_blocks(self) -> tuple[str, ...]:
+        """The blocks of the list with the most values that holds nothing but blocks."""
+        lists: dict[str, list[str]] = {}
+        for block in self.blocks:
+            lists.setdefault(block.rpartition(".")[0], []).append(block)
+        sizes = Counter[tuple[str, ...]]()
+        for path, names in lists.items():
+            inside = self.list_shapes(path)
+            keys = {name.partition(".")[0] for name in inside}
+            is_whole = names == [f"{path}.{index}" for index in range(len(keys))]
+            # While the blocks run one at a time, Diamond keeps them under the name
+            # `blocks`, which nothing else in the model may then have.
+            if is_whole and (path == "blocks" or not self.list_shapes("blocks")):
+                sizes[*names,] = sum(math.prod(x[0]) for x in inside.values())
+        return sizes.most_common(1)[0][0] if sizes else ()
+
+    @functools.cached_property
+    def other_tensors(self) -> tuple[str, ...]:
+        """The names of the tensors outside the blocks."""
+        prefixes = tuple(f"{block}." for block in self.blocks)
+        return tuple(name for name in self.tensors if not name.startswith(prefixes))
+
+    def list_shapes(self, layer: str) -> dict[str, tuple[Any, ...]]:
+        """Returns the shape and the role of a layer's tensors, by their names in it."""
+        return {
+            name.removeprefix(f"{layer}."): (spec.shape, spec.role)
+            for name, spec in self.tensors.items()
+            if name.startswith(f"{layer}.")
+        }
+
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
         """Computes the outputs of a `GraphModule` that holds this model's tensors."""
         if not self.graphs:
@@ -165,3 +199,12 @@ def describe_array(array: Any) -> Input:
 def iter_refs(tree: Any) -> Iterator[Ref]:
     """Yields the references among a node's arguments."""
     return (leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, Ref))
+
+
+def map_refs(function: Callable[[Ref], Any], value: Any) -> Any:
+    """Returns a node's arguments with `function` applied to each reference."""
+    if isinstance(value, dict):
+        return {name: map_refs(function, x) for name, x in value.items()}
+    if isinstance(value, list):
+        return [map_refs(function, x) for x in value]
+    return function(value) if isinstance(value, Ref) else value

@@ -96,6 +96,8 @@ def parse_model(data: bytes) -> GraphModel:
         used = {node.block for graph in graphs.values() for node in graph.nodes}
         _require(used <= {"", *blocks}, "a node belongs to an unknown block")
         name, *blocks = map(_read_name, (top["name"], *blocks))
+        layers = {x[:at] for x in tensors for at, c in enumerate(x) if c == "."}
+        _require(layers >= {*blocks}, "a block has no tensors")
         return GraphModel(name, tensors, graphs, tuple(blocks))
     except (AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"it is malformed: {error!a:.200}") from error

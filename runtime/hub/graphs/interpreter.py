@@ -12,7 +12,7 @@ examples of all those devices.
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -69,20 +69,26 @@ def _bypass_for_gathers(jitted: Any) -> Any:
 # compilation. Tracing also allocates no arrays, so an oversized result is refused
 # before it takes any memory.
 @_bypass_for_gathers
-@functools.partial(jax.jit, static_argnames=("graph", "axes"), inline=True)
+@functools.partial(jax.jit, static_argnames=("graph", "axes", "learned"), inline=True)
 def run_graph(
     graph: Graph,
     inputs: Sequence[Any],
     tensors: Mapping[str, Any],
     key: jax.Array | None = None,
     axes: tuple[str, ...] = (),
+    indices: Any = None,
+    learned: frozenset[int] = frozenset(),
 ) -> tuple[list[Any], dict[str, Any]]:
     """Returns a graph's outputs, and the new values of buffers, pooled over `axes`.
+
+    `indices` and `learned` are those of a `Piece`, if the graph is part of another.
 
     Raises:
         ValueError: If an operator refuses its arguments, or a result is too large.
     """
     frame = _Frame(graph, inputs, tensors, key, axes)
+    frame.indices = range(len(graph.nodes)) if indices is None else indices
+    frame.add_learned(Ref("input", position) for position in learned)
     for index, node in enumerate(graph.nodes):
         try:
             frame.run(index, node)
@@ -97,14 +103,17 @@ def run_graph(
         if axes and is_float(value) and ref not in frame.pooled:
             value = jax.lax.pmean(value, axes)
         updates[name] = value.astype(old.dtype)
-    return [jnp.asarray(frame.read(ref)) for ref in graph.outputs], updates
+    return jax.tree.map(jnp.asarray, frame.read(graph.outputs)), updates
 
 
 class _Frame:
     """The values that one run of a graph has computed so far.
 
-    `pooled` holds the results that are already averaged over the devices.
+    `pooled` holds the results that are already averaged over the devices. `indices` has
+    the number by which each node seeds its random draws.
     """
+
+    indices: Any
 
     def __init__(
         self, graph: Graph, inputs: Any, tensors: Any, key: Any, axes: tuple[str, ...]
@@ -125,6 +134,10 @@ class _Frame:
             if jax.tree.leaves(x)[0].dtype == jnp.bfloat16
         }
         self.pooled: set[Ref] = set()
+
+    def add_learned(self, refs: Iterable[Ref]) -> None:
+        """Declares that inputs were computed from weights of the tensors' type."""
+        self._learned.update(refs if self._learned else ())
 
     def read(self, value: Any, dtype: Any = None) -> Any:
         """Resolves an argument to its value, and casts floats to `dtype`.
@@ -203,7 +216,8 @@ class _Frame:
             nonlocal key
             if self._key is None:
                 raise ValueError("only the loss of a PyTorch module may draw numbers")
-            key = jax.random.fold_in(self._key if key is None else key, index)
+            old = self._key if key is None else key
+            key = jax.random.fold_in(old, self.indices[index])
             if batch_dim is None:
                 return sample(make_shared_key(key), tuple(shape))
             sizes = list(shape)

@@ -4,16 +4,15 @@ The module has the same tree of layers as the original, so its parameters keep t
 PyTorch names. The layers only hold tensors, and the graph does all the computing.
 """
 
-import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.runtime.hub.graphs.block_calls import GraphCall
 from diamond.runtime.hub.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
-from diamond.runtime.hub.graphs.interpreter import LowRank, run_graph
-from diamond.runtime.models.adapters import WeightAdapter
 from diamond.runtime.models.sharded_layers import PoolsVariables
 
 
@@ -30,6 +29,10 @@ class GraphModule(PoolsVariables):
         weights: The values of the float tensors by their dotted names. Without them,
             those tensors start as zeros.
     """
+
+    # With these, `models/blocks.py` leaves the calls of the blocks to the module.
+    calls_apply_blocks = True
+    remat = "none"
 
     def __init__(
         self,
@@ -60,27 +63,17 @@ class GraphModule(PoolsVariables):
 
     def run_graph(self, graph: Graph, inputs: Sequence[Any]) -> list[Any]:
         """Runs a graph on this module's tensors, and updates the buffers."""
-        tensors, variables = {}, {}
-        for name, spec in self.graph_model.tensors.items():
-            if spec.kind == "constant":
-                tensors[name] = spec.value
-                continue
-            *path, last = name.split(".")
-            layer: Any = functools.reduce(getattr, path, self)
-            variables[name] = getattr(layer, last)
-            value = variables[name].get_value()
-            adapter = getattr(layer, "adapter", None)
-            if spec.role and isinstance(adapter, WeightAdapter):
-                value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
-            tensors[name] = value
         # An evaluation neither advances the random key nor updates buffers. It may run
         # under a JAX transformation such as `jit`, while the module was created outside
         # that transformation, and NNX raises an error if such a module is changed.
         key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
-        outputs, updates = run_graph(graph, inputs, tensors, key, self.pooled_axes)
-        for name, value in () if self.deterministic else updates.items():
-            variables[name].set_value(value)
-        return list(outputs)
+        return GraphCall(self, inputs, key).run(graph)
+
+    def locate_blocks(self) -> tuple[str, int]:
+        """Returns the path of the main list of blocks, and their number."""
+        if main := self.graph_model.main_blocks:
+            return main[0].rpartition(".")[0].replace(".", "/"), len(main)
+        return BLOCKS, len(self.graph_model.blocks)
 
 
 def _attach(layer: nnx.Module, part: str, value: Any, name: str) -> None:

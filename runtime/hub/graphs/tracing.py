@@ -36,6 +36,7 @@ from diamond.runtime.hub.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.hub.graphs.operators.table import find_call_problem, find_row
+from diamond.runtime.hub.graphs.torch_blocks import MARK, expand_repeats, find_blocks
 from diamond.runtime.hub.graphs.torch_guards import guard_forward, list_tensors
 from diamond.runtime.hub.graphs.torch_state import export_call
 
@@ -55,7 +56,8 @@ def trace_model(
     """Returns a model with two graphs of `function`, for training and evaluation."""
     modes = ("train", "eval")
     graphs = {mode: trace(module, function, inputs, mode == "train") for mode in modes}
-    return GraphModel(type(module).__name__, describe_tensors(module), graphs)
+    name, tensors = type(module).__name__, describe_tensors(module)
+    return GraphModel(name, tensors, graphs, find_blocks(module))
 
 
 def describe_tensors(module: Any) -> dict[str, TensorSpec]:
@@ -264,13 +266,15 @@ def _convert(
     targets = {spec.arg.name: spec.target for spec in signature.input_specs}
     constants: list[NDArray[Any]] = []
     nodes: list[Node] = []
+    blocks = {f"model.{name}": name for name in find_blocks(module)}
     # Nodes that no output depends on are removed. These include the assertions that
     # `torch.export` has recorded, so the graph does not check them.
     program.graph.eliminate_dead_code(lambda x: x.op == "output")
     for node in program.graph.nodes:
         if node.op == "call_function":
             refs[node.name] = Ref("node", len(nodes))
-            nodes.append(_convert_node(node, refs, fixed_batch))
+            converted = _convert_node(node, refs, fixed_batch)
+            nodes.append(converted._replace(block=_find_block(node, blocks)))
         elif (target := targets.get(node.name)) in names:
             refs[node.name] = Ref("tensor", names[target])
         elif target is not None:
@@ -287,7 +291,18 @@ def _convert(
                 )
             updates[names[spec.target]] = refs[spec.arg.name]
     outputs = [refs[name] for name in signature.user_outputs]
-    return Graph(inputs, constants, nodes, outputs, updates)
+    return expand_repeats(Graph(inputs, constants, nodes, outputs, updates))
+
+
+def _find_block(node: Any, blocks: dict[str, str]) -> str:
+    """Returns the block in which a node was traced, given the blocks by their paths."""
+    for path, _ in node.meta.get("nn_module_stack", {}).values():
+        # A block that is a list is never called itself, but its layers are.
+        while path and path not in blocks:
+            path = path.rpartition(".")[0]
+        if path:
+            return blocks[path]
+    return ""
 
 
 def _read_constant(constant: Any, module: Any) -> Any:
@@ -353,7 +368,7 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
             "tensors instead of `item()`, and mask with `torch.where`"
         )
-    if problem := find_call_problem(op, args):
+    if op != MARK and (problem := find_call_problem(op, args)):
         raise ValueError(f"{problem}, {place}: compute it with other operators")
     values = {name: convert(x) for name, x in args.items()}
     return Node(op, values, _find_batch_dim(node, fixed_batch), place)

@@ -13,6 +13,7 @@ steps:
 The new folder is moved into place only if the logits agree.
 """
 
+import contextlib
 import os
 import re
 import tempfile
@@ -30,9 +31,10 @@ from diamond.dsl.vocabulary.hub import imported
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import SetupError, as_data_error, format_reason
-from diamond.runtime.hub.graphs.graph import describe_array
+from diamond.runtime.hub.graphs.graph import GraphModel, Input, Ref, describe_array
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.interpreter import run_graph
+from diamond.runtime.hub.graphs.pieces import cut_pieces, find_stage_obstacle
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.hub.pretrained.hugging_face import (
@@ -128,6 +130,33 @@ def _link_data_files(folder: Path, view: Path) -> None:
             (view / path.name).symlink_to(path.resolve())
 
 
+def _trace(model: Any, function: Any, inputs: list[Input]) -> GraphModel:
+    """Traces one block of each kind, or all blocks if the model does not allow that."""
+    from diamond.runtime.hub.graphs import torch_blocks, tracing
+
+    # Any error that is the model's own is raised again by the second trace.
+    with contextlib.suppress(Exception):
+        skipping = torch_blocks.skip_repeats(model, function)
+        return tracing.trace_model(model, skipping, inputs)
+    return tracing.trace_model(model, function, inputs)
+
+
+def _run_pieces(model: GraphModel, mode: str, x: Any, tensors: Any, run: Any) -> Any:
+    """Returns a graph's logits, with one call of `run` for each block.
+
+    Equal blocks are then compiled once, and JAX holds one block's weights at a time.
+    """
+    values = {Ref("tensor", name): tensor for name, tensor in tensors.items()}
+    values[Ref("input", 0)] = x
+    for piece in cut_pieces(model, model.graphs[mode]):
+        prefix = piece.block and f"{piece.block}."
+        own = {name: tensors[prefix + name] for name in piece.tensors}
+        inputs = [values[ref] for ref in piece.reads]
+        outputs, _ = run(piece.graph, inputs, own, jax.random.key(0))
+        values.update(zip(piece.writes, outputs, strict=True))
+    return outputs[0]
+
+
 def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     """Writes and verifies the converted model, and returns a `data` block for it."""
     import torch
@@ -149,22 +178,24 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
         model.eval()
         expected = call(torch.tensor(x)).numpy()
     inputs = [describe_array(x[:2])]
-    traced = tracing.trace_model(model.train(), lambda x: [call(x)], inputs)
+    traced = _trace(model.train(), lambda x: [call(x)], inputs)
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
     preprocessing |= {"format": imported.FORMAT, "classes": expected.shape[-1], **entry}
+    count = len(traced.main_blocks or traced.blocks)
+    preprocessing["blocks"] = {"count": count, "obstacle": find_stage_obstacle(traced)}
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
     safetensors.write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
 
     opened = open_imported(Scheme("a", imported.Imported(".")), to)
     assert opened is not None
-    stored, key = opened.graph_model, jax.random.key(0)
+    stored = opened.graph_model
     tensors = {k: x.value for k, x in stored.tensors.items()}
     tensors |= safetensors.read_tensors(to)
-    run_graph.eval_shape(stored.graphs["train"], [x], tensors, key)
+    _run_pieces(stored, "train", x, tensors, run_graph.eval_shape)
     with jax.default_matmul_precision("highest"):
-        [logits], _ = run_graph(stored.graphs["eval"], [x], tensors, key)
+        logits = _run_pieces(stored, "eval", x, tensors, run_graph)
     difference = np.abs(np.asarray(logits) - expected).max()
     finding = f"the graph's logits differ from PyTorch's by {difference:.1e}"
     if not difference <= TOLERANCE * np.abs(expected).max():

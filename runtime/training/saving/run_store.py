@@ -251,7 +251,10 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
     that writes these checkpoints, such as "mesh".
     """
     digests = session.data.fingerprint.digests
-    return identity.describe_run(session.scheme, layout, digests, session.user_parts)
+    meta = identity.describe_run(session.scheme, layout, digests, session.user_parts)
+    if (path := session.task.block_use.path) != stacks.BLOCKS:
+        meta[stacks.PATH_KEY] = path
+    return meta
 
 
 def open_store(

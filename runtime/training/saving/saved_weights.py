@@ -10,7 +10,6 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.dsl.vocabulary.parallelism import Ensemble, Population
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
@@ -80,8 +79,9 @@ def _unstack_blocks(
     stacking: Stacking | None, path: str, array: NDArray[Any]
 ) -> Tensors:
     """Names an array by its dotted path, splitting stacked pipeline blocks."""
-    if stacking is None or not path.startswith(f"{BLOCKS}/"):
+    if stacking is None or not path.startswith(f"{stacking.path}/"):
         return {path.replace("/", "."): array}
-    suffix = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
+    suffix = path.removeprefix(f"{stacking.path}/").replace("/", ".")
     rows = enumerate(stacking.list_blocks(len(array)))
-    return {f"{BLOCKS}.{x}.{suffix}": array[row] for row, x in rows if x is not None}
+    prefix = stacking.path.replace("/", ".")
+    return {f"{prefix}.{x}.{suffix}": array[row] for row, x in rows if x is not None}

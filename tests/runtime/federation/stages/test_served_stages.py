@@ -23,6 +23,7 @@ from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
 from diamond.runtime.training.saving.saved_weights import read_weights
 from tests.helpers.chats import make_byte_tokenizer
+from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import TEXT, Run, simulate, write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, _locked, kill
@@ -272,3 +273,20 @@ def test_replicas_skip_a_batch_whose_loss_is_not_finite(tmp_path, monkeypatch):
     assert study.train(num_hosts=4).steps == 6
     begun = read_served_run(study).select("begun")
     assert [(x["step"], x.get("left_out")) for x in begun] == [(0, None), (3, [3])]
+
+
+def test_sites_are_the_stages_of_an_imported_model(tmp_path, monkeypatch):
+    text = (
+        'model imported { folder = "base" }; data digits { batch = 8 }\n'
+        "mesh { stage = 2 }; parallelism { pipeline(microbatches = 2) over stage }\n"
+        "train { steps = 3; optimizer = sgd(lr = 0.1); precision = fp64 }"
+    )
+    study = Consortium(tmp_path, text, monkeypatch)
+    for folder in (tmp_path, tmp_path / "all"):  # The sites fetch their copies.
+        write_deep_model(folder / "base", make_model())
+    lock = threading.RLock()  # Orbax mixes up the operations of two threads.
+    for name in ("save", "restore"):
+        method = _locked(getattr(SiteStageDuties, name), lock)
+        monkeypatch.setattr(SiteStageDuties, name, method)
+    study.train()
+    read_served_run(study).assert_equal_to_mesh()

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+import diamond
 from diamond.compiler.compat import iter_equations
 from diamond.compiler.program.build import build_program
 from diamond.dsl.load import load_text
@@ -105,7 +106,7 @@ def test_products_take_bf16():
         ("parallelism { rows over a }", ""),
     ],
 )
-def test_what_needs_layers_of_flax_is_refused_as_such(sharing, train):
+def test_what_needs_blocks_or_flaxs_tables_is_refused_as_such(sharing, train):
     scheme, _ = load_text(f"mesh {{ a = 2 }}\n{sharing}\ntrain {{ {train} }}")
-    with pytest.raises(ValueError, match=r"PyTorch model.*not built yet"):
+    with pytest.raises(diamond.SchemeError, match=r"no repeated blocks|cannot split"):
         convert_for_training(scheme, UserParts(nn.Linear(1, 1)), False)

@@ -1,0 +1,165 @@
+"""Runs a graph piece by piece, so that its blocks can be looped over or recomputed.
+
+`pieces.py` cuts the graph. A chain of blocks goes to `apply_blocks`, as the blocks of
+any Flax model do, and whatever the run has asked for then happens there.
+"""
+
+import functools
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.parallelism.layers.block_loop import (
+    configure_loop,
+    get_loop_settings,
+)
+from diamond.compiler.parallelism.layers.remat import checkpoint_block
+from diamond.runtime.hub.graphs.graph import Graph, GraphModel, Ref
+from diamond.runtime.hub.graphs.interpreter import LowRank, run_graph
+from diamond.runtime.hub.graphs.pieces import Chain, Piece, cut_graph
+from diamond.runtime.models.adapters import WeightAdapter
+from diamond.runtime.models.blocks import NoLoopError, apply_blocks
+
+
+class GraphCall:
+    """One call of a `GraphModule`, with the values that its pieces have computed.
+
+    `key` seeds the call's random draws.
+    """
+
+    def __init__(self, module: Any, inputs: Sequence[Any], key: jax.Array) -> None:
+        self._module, self._key = module, key
+        self._model: GraphModel = module.graph_model
+        self._values = {Ref("input", index): x for index, x in enumerate(inputs)}
+
+    def run(self, graph: Graph) -> list[Any]:
+        """Returns the outputs of a graph, and updates the module's buffers."""
+        steps, obstacle = cut_graph(self._model, graph)
+        settings = get_loop_settings()
+        if obstacle and (settings.make_feed or settings.replace_blocks):
+            raise NoLoopError(obstacle)
+        for step in steps:
+            if isinstance(step, Chain):
+                writes, outputs = step.pieces[-1].writes, self._run_chain(step)
+            else:
+                writes, outputs = step.writes, self._run_piece(step)
+            self._values.update(zip(writes, outputs, strict=True))
+        return outputs
+
+    def _read(self, ref: Ref) -> Any:
+        if ref.kind == "tensor":
+            return self._read_tensors(self._module, "", [ref.key])[ref.key]
+        return self._values[ref]
+
+    def _read_tensors(self, layer: Any, block: str, names: Iterable[str]) -> Any:
+        """Returns tensors by their names in `layer`, which holds those of `block`."""
+        tensors = {}
+        for name in names:
+            spec = self._model.tensors[f"{block}.{name}" if block else name]
+            if spec.kind == "constant":
+                tensors[name] = spec.value
+                continue
+            path, _, last = name.rpartition(".")
+            owner = find_attribute(layer, path)
+            value = getattr(owner, last).get_value()
+            adapter = getattr(owner, "adapter", None)
+            if spec.role and isinstance(adapter, WeightAdapter):
+                value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
+            tensors[name] = value
+        return tensors
+
+    def _compute(self, piece: Piece, inputs: Any, tensors: Any, indices: Any) -> Any:
+        axes = self._module.pooled_axes
+        return run_graph(
+            piece.graph, inputs, tensors, self._key, axes, indices, piece.learned
+        )
+
+    def _update(self, layer: Any, updates: dict[str, Any]) -> None:
+        for name, value in () if self._module.deterministic else updates.items():
+            find_attribute(layer, name).set_value(value)
+
+    def _run_piece(self, piece: Piece) -> list[Any]:
+        """Runs code outside the blocks, or a block that belongs to no chain."""
+        layer = find_attribute(self._module, piece.block)
+        # The interpreter tells the run's precision from the tensors that it gets, so
+        # code that reads none still gets those outside the blocks.
+        names = piece.tensors + (() if piece.block else self._model.other_tensors)
+        tensors = self._read_tensors(layer, piece.block, names)
+        inputs = dict(enumerate(map(self._read, piece.reads)))
+        indices = np.array(piece.indices, np.int32)
+
+        def compute(saved: dict[int, Any]) -> Any:
+            return self._compute(piece, [*(inputs | saved).values()], tensors, indices)
+
+        # `remat = offload` moves the arguments of `compute` to the host's memory. They
+        # are therefore the block's activations, and not a mask that all blocks share.
+        saved = {
+            at: inputs[at] for at in piece.learned if piece.reads[at].kind == "node"
+        }
+        remat = self._module.remat if piece.block else "none"
+        outputs, updates = checkpoint_block(compute, remat)(saved)
+        self._update(layer, updates)
+        return list(outputs)
+
+    def _run_chain(self, chain: Chain) -> list[Any]:
+        """Runs the blocks of a chain, and returns the outputs of the last one."""
+        pieces, remat = chain.pieces, self._module.remat
+        graphs, index = [piece.graph for piece in pieces], 0
+
+        def wrap(own_index: Any, apply_block: Callable[[Any], Any], x: Any) -> Any:
+            nonlocal index
+            index = own_index
+            return apply_block(x)
+
+        def call(layer: Any, x: list[Any]) -> list[Any]:
+            def compute(graph: Graph) -> Any:
+                first = graphs.index(graph)
+                piece, carried = pieces[first], chain.carried[first]
+                # Blocks of the other kind never get here, but need an entry each.
+                alike = [each if each.graph is graph else piece for each in pieces]
+                # Blocks may differ in their further inputs. For example, some attend
+                # within a window, and get another mask than the rest.
+                inputs = [
+                    x[carried.index(at)]
+                    if at in carried
+                    else _choose(index, [each.reads[at] for each in alike], self._read)
+                    for at in range(len(piece.reads))
+                ]
+                indices = jnp.asarray(np.int32([each.indices for each in alike]))[index]
+                tensors = self._read_tensors(layer, piece.block, piece.tensors)
+                return self._compute(piece, inputs, tensors, indices)
+
+            outputs, updates = _choose(index, graphs, compute)
+            self._update(layer, updates)
+            return list(outputs)
+
+        layers = [find_attribute(self._module, piece.block) for piece in pieces]
+        x = [self._read(pieces[0].reads[at]) for at in chain.carried[0]]
+        # Without `remat`, a loop would save the activations of both kinds for each
+        # block.
+        settings = get_loop_settings()
+        is_enabled = settings.is_enabled and (len(set(graphs)) == 1 or remat != "none")
+        with configure_loop(settings._replace(is_enabled=is_enabled)):
+            return list(apply_blocks(self._module, layers, call, x, remat, wrap))
+
+
+def find_attribute(layer: Any, name: str) -> Any:
+    """Returns what a dotted name leads to. The empty name leads to `layer` itself."""
+    return functools.reduce(getattr, name.split(".") if name else (), layer)
+
+
+def _choose(index: Any, options: Sequence[Hashable], use: Callable[[Any], Any]) -> Any:
+    """Returns `use(options[index])`, for an index that may be traced."""
+    if isinstance(index, int):
+        return use(options[index])
+    distinct = list(dict.fromkeys(options))
+    if len(distinct) == 1:
+        return use(distinct[0])
+    branches = [functools.partial(use, option) for option in distinct]
+    if len({str(jax.eval_shape(branch)) for branch in branches}) > 1:
+        raise NoLoopError("their arguments or results differ in type or shape")
+    which = jnp.asarray([distinct.index(option) for option in options])[index]
+    return jax.lax.switch(which, branches)

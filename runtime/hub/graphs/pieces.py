@@ -1,0 +1,258 @@
+"""Cuts a graph into smaller ones: a *piece* for each block, and for the code between.
+
+A model's *blocks* are its repeated layers, and each node of a graph names the block
+whose code made it. As a function of its own, a block can be recomputed in the backward
+pass. A block's piece names its tensors relative to the block, so blocks that compute
+the same function share one graph, which JAX traces only once.
+
+A *chain* is a call of all blocks of one list in turn, each on the results of the one
+before. Only a chain can run as a loop, or be divided among the stages of a pipeline.
+"""
+
+import itertools
+import weakref
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from diamond.runtime.hub.graphs.graph import Graph, GraphModel, Node, Ref, map_refs
+
+# A loop holds the code and the activations of each kind of block at once. Two kinds
+# cover the models whose blocks alternate, such as between two ways to encode positions.
+MAX_KINDS = 2
+
+
+class Piece(NamedTuple):
+    """Consecutive nodes of a graph, as a graph of their own.
+
+    Attributes:
+        graph: The nodes. Its `inputs` are left empty, since `reads` lists them.
+        block: The name of the block, or "" for code outside the blocks.
+        tensors: The tensors that `graph` reads or updates, by their names in it.
+        reads: The values of the whole graph that are the piece's inputs.
+        writes: The values of the whole graph that are the piece's outputs.
+        indices: The index of each node in the whole graph, which seeds its draws.
+        learned: The positions of the inputs that depend on parameters.
+    """
+
+    graph: Graph
+    block: str
+    tensors: tuple[str, ...]
+    reads: tuple[Ref, ...]
+    writes: tuple[Ref, ...]
+    indices: tuple[int, ...]
+    learned: frozenset[int]
+
+
+class Chain(NamedTuple):
+    """A call of all blocks of the model's main list.
+
+    Attributes:
+        pieces: One piece for each block.
+        carried: For each piece, the positions of the inputs that the block before has
+            computed. Its other inputs, such as a mask, are computed before the chain.
+    """
+
+    pieces: Sequence[Piece]
+    carried: Sequence[tuple[int, ...]]
+
+
+class CutGraph(NamedTuple):
+    """A graph as its `steps`. `obstacle` says why its blocks are no chain, if so."""
+
+    steps: Sequence[Piece | Chain]
+    obstacle: str
+
+
+# JAX caches traces by the identity of a graph, so each graph must be cut only once.
+_cuts = weakref.WeakKeyDictionary[Graph, CutGraph]()
+
+
+def cut_graph(model: GraphModel, graph: Graph) -> CutGraph:
+    """Cuts one of a model's graphs. The last step returns that graph's outputs."""
+    if graph not in _cuts:
+        try:
+            _cuts[graph] = _find_steps(model, graph)
+        except RecursionError:  # A stored graph is not trusted.
+            raise ValueError("the graph computes a size in too many steps") from None
+    return _cuts[graph]
+
+
+def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
+    pieces, names = cut_pieces(model, graph), model.main_blocks
+    steps: list[Piece | Chain] = []
+    rest = pieces
+    while rest:
+        if not names or rest[0].block not in names:
+            step, *rest = rest
+            steps.append(step)
+            continue
+        try:
+            steps.append(_link_chain(model, rest[: len(names)]))
+        except ValueError as error:
+            return CutGraph(pieces, str(error))
+        rest = rest[len(names) :]
+    if len(steps) == len(pieces):
+        return CutGraph(pieces, "the model calls no list that holds only blocks")
+    return CutGraph(steps, "")
+
+
+def _link_chain(model: GraphModel, pieces: Sequence[Piece]) -> Chain:
+    """Returns the pieces as a chain, or raises `ValueError` with the reason."""
+    names = model.main_blocks
+    if tuple(piece.block for piece in pieces) != names:
+        raise ValueError("the model does not call them once each, in their order")
+    for piece in pieces:
+        if model.list_shapes(piece.block) != model.list_shapes(names[0]):
+            raise ValueError(f"`{piece.block}` has other tensors than `{names[0]}`")
+    computed = {ref for piece in pieces for ref in piece.writes}
+    carried: dict[Graph, tuple[int, ...]] = {}
+    for before, piece in itertools.pairwise(pieces):
+        if computed.intersection(piece.reads) != set(before.writes):
+            raise ValueError(f"`{piece.block}` does not read just the block before it")
+        positions = tuple(map(piece.reads.index, before.writes))
+        if carried.setdefault(piece.graph, positions) != positions:
+            raise ValueError(f"`{piece.block}` takes its input in another place")
+    # If no later block is of the first one's kind, its input is what has been learned.
+    carried.setdefault(pieces[0].graph, tuple(sorted(pieces[0].learned)))
+    if len(carried) > MAX_KINDS:
+        raise ValueError(f"they compute {len(carried)} different functions")
+    forms = {(len(carried[x.graph]), len(x.writes), *x.graph.updates) for x in pieces}
+    if len(forms) > 1 or len(pieces[0].writes) != len(carried[pieces[0].graph]):
+        raise ValueError("they differ in what they take, return or update")
+    return Chain(pieces, [carried[piece.graph] for piece in pieces])
+
+
+def cut_pieces(model: GraphModel, graph: Graph) -> list[Piece]:
+    """Returns a graph's pieces in their order. The last one is outside the blocks."""
+    spans = _list_spans(model, graph)
+    homes = {index: at for at, (_, indices) in enumerate(spans) for index in indices}
+    updates: list[dict[str, Ref]] = [{} for _ in spans]
+    for name, ref in graph.updates.items():
+        at = homes.get(ref.key, -1) if ref.kind == "node" else -1
+        is_own = not spans[at][0] or name.startswith(f"{spans[at][0]}.")
+        updates[at if is_own else -1][name] = ref
+    learned = {
+        Ref("tensor", name)
+        for name, spec in model.tensors.items()
+        if spec.kind in ("parameter", "frozen")
+    }
+    for index, node in enumerate(graph.nodes):
+        refs: list[Ref] = []
+        map_refs(refs.append, node.args)
+        if not learned.isdisjoint(refs):
+            learned.add(Ref("node", index))
+    # The pieces are cut from the last to the first, since a piece must return what the
+    # later ones read.
+    pieces: list[Piece] = []
+    needed: set[Ref] = set()
+    graphs: dict[Any, Graph] = {}
+    for (block, indices), changes in zip(spans[::-1], updates[::-1], strict=True):
+        own = [Ref("node", index) for index in indices]
+        writes = [ref for ref in own if ref in needed] if pieces else graph.outputs
+        piece = _make_piece(model, graph, block, own, writes, changes)
+        code = piece.graph
+        form = repr(([node[:3] for node in code.nodes], code.outputs, code.updates))
+        constants = [(x.dtype, x.shape, x.tobytes()) for x in code.constants]
+        positions = (at for at, ref in enumerate(piece.reads) if ref in learned)
+        code = graphs.setdefault((form, *constants), code)
+        pieces.append(piece._replace(graph=code, learned=frozenset(positions)))
+        needed.update(piece.reads)
+    return pieces[::-1]
+
+
+def _list_spans(model: GraphModel, graph: Graph) -> list[tuple[str, list[int]]]:
+    """Returns the block and the indices of the nodes of each piece."""
+    nodes, order = graph.nodes, {name: at for at, name in enumerate(model.blocks)}
+    indices = (index for index, node in enumerate(nodes) if not _is_size(node))
+    spans: list[tuple[str, list[int]]] = []
+    glue: list[str] = []
+    for block, group in itertools.groupby(indices, lambda index: nodes[index].block):
+        span = list(group)
+        # In `x = x + block(x)`, the sum is computed outside the block. Such *glue*
+        # between two blocks of a list becomes part of the earlier block. So do the same
+        # operators after the last block.
+        if not block and spans and glue == [nodes[i].op for i in span[: len(glue)]]:
+            spans[-1][1].extend(span[: len(glue)])
+            span = span[len(glue) :]
+        elif block and len(spans) > 1 and not spans[-1][0]:
+            before = spans[-2][0]
+            is_sibling = before.rpartition(".")[0] == block.rpartition(".")[0]
+            if is_sibling and order[before] <= order[block]:
+                glue = [nodes[index].op for index in spans[-1][1]]
+                spans[-2][1].extend(spans.pop()[1])
+        if spans and spans[-1][0] == block:
+            spans[-1][1].extend(span)
+        elif span:
+            spans.append((block, span))
+    return spans if spans and not spans[-1][0] else [*spans, ("", [])]
+
+
+def _is_size(node: Node) -> bool:
+    """Returns whether a node computes a size, which is a number and not an array."""
+    return node.op.startswith(("sym_", "size_"))
+
+
+def _make_piece(
+    model: GraphModel,
+    graph: Graph,
+    block: str,
+    own: Sequence[Ref],
+    writes: Sequence[Ref],
+    updates: dict[str, Ref],
+) -> Piece:
+    """Copies the nodes `own` of `graph` into a piece, and renumbers all references."""
+    prefix = block and f"{block}."
+    nodes: list[Node] = []
+    indices, reads, constants = list[int](), list[Ref](), list[Any]()
+    renamed: dict[Ref, Ref] = {}
+
+    def copy(ref: Ref) -> None:
+        node = graph.nodes[ref.key]
+        nodes.append(node._replace(args=map_refs(rename, node.args)))
+        indices.append(ref.key)
+        renamed[ref] = Ref("node", len(nodes) - 1)
+
+    def rename(ref: Ref) -> Ref:
+        if ref in renamed:
+            return renamed[ref]
+        is_variable = ref.kind == "tensor" and model.tensors[ref.key].kind != "constant"
+        # A size would become an array on its way from piece to piece, and could then
+        # not be used in a shape. So each piece computes the sizes that it needs.
+        if ref.kind == "node" and _is_size(graph.nodes[ref.key]):
+            copy(ref)
+        elif is_variable and ref.key.startswith(prefix):
+            renamed[ref] = Ref("tensor", ref.key.removeprefix(prefix))
+        elif ref.kind == "constant":
+            renamed[ref] = Ref("constant", len(constants))
+            constants.append(graph.constants[ref.key])
+        else:
+            renamed[ref] = Ref("input", len(reads))
+            reads.append(ref)
+        return renamed[ref]
+
+    for ref in own:
+        copy(ref)
+    outputs = [rename(ref) for ref in writes]
+    changes = {rename(Ref("tensor", k)).key: rename(x) for k, x in updates.items()}
+    tensors = tuple(ref.key for ref in renamed.values() if ref.kind == "tensor")
+    code = Graph((), constants, nodes, outputs, changes)
+    return Piece(code, block, tensors, (*reads,), (*writes,), (*indices,), frozenset())
+
+
+def find_stage_obstacle(model: GraphModel) -> str:
+    """Returns why a stored model's blocks cannot run one at a time, or "" if they can.
+
+    The stages of a pipeline and `offload = parameters` need that. An import stores the
+    answer, so that `diamondc check` can give it without reading the graphs.
+    """
+    for graph in model.graphs.values():
+        steps, obstacle = cut_graph(model, graph)
+        if obstacle:
+            return obstacle
+        for chain in (step for step in steps if isinstance(step, Chain)):
+            pairs = zip(chain.pieces, chain.carried, strict=True)
+            if any(piece.learned.difference(carried) for piece, carried in pairs):
+                return "beside their input, they get values that depend on parameters"
+    if model.graphs["train"].updates:
+        return "the model updates batch statistics or other variables"
+    return ""
