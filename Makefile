@@ -100,6 +100,7 @@ bench: $(STAMP)
 frontier: $(STAMP)
 	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
 	$(BIN)/python -m benchmarks.frontier tune
+	$(BIN)/python -m benchmarks.frontier plan
 	$(BIN)/python -m benchmarks.frontier paces
 	$(BIN)/python -m benchmarks.frontier repeat
 	$(BIN)/python -m benchmarks.frontier clock

@@ -1,6 +1,7 @@
 """The frontier: time to one held-out loss against the bandwidth of the links.
 
     python -m benchmarks.frontier tune [CONTENDER ...]    # steps to the loss
+    python -m benchmarks.frontier plan [CONTENDER ...]    # the scheme without a limit
     python -m benchmarks.frontier paces [CONTENDER ...]   # step times; needs root
     python -m benchmarks.frontier repeat                  # synchronous, fresh seeds
     python -m benchmarks.frontier clock [CONTENDER ...]   # beside its rival; needs root
@@ -19,6 +20,7 @@ rivals in PyTorch compute what Diamond's equivalent schemes do.
 """
 
 import argparse
+import functools
 import itertools
 import math
 import os
@@ -41,6 +43,7 @@ from benchmarks.frontier.contenders import (
 )
 from benchmarks.frontier.meter import watch_machine
 from benchmarks.frontier.paces import clock_run, measure_paces, measure_slowdown
+from benchmarks.frontier.planned import ask_planner, measure_host
 from benchmarks.frontier.report import PLOT, draw, format_tables
 from benchmarks.frontier.results import Results
 
@@ -64,6 +67,8 @@ def main() -> None:
     match arguments.what:
         case "tune":
             _train(entries, tuning.iter_tuning, results)
+        case "plan":
+            _ask_planner(entries, results)
         case "paces":
             _time_steps(entries, rates, results)
         case "repeat":
@@ -101,13 +106,34 @@ def _train(
         list(threads.map(train, entries))
 
 
+def _ask_planner(entries: Entries, results: Results) -> None:
+    """Keeps the planner's choice without a limit, for each of Diamond's entries."""
+    find_machine = functools.cache(measure_host)
+    for ours, batch in entries:
+        if ours.method or results.get_choice(ours, batch):
+            continue
+        ddp = tuning.find_synchronous(ours)
+        for trial, outcome in tuning.list_tuned(ddp, batch, results):
+            trial = trial._replace(contender=ours)
+            choice = ask_planner(trial, outcome.last_step, find_machine())
+            results.put_choice(ours, batch, choice)
+            _show(trial, choice)
+
+
 def _time_steps(
     entries: Entries, rates: Sequence[str | None], results: Results
 ) -> None:
     for contender, batch in entries:
-        for setting in contender.settings[batch]:
-            trial = make_first_trial(contender, batch)._replace(setting=setting)
-            missing = [r for r in rates if not results.get_pace(*trial[:3], r)]
+        first = make_first_trial(contender, batch)
+        planned = [x for x, _ in tuning.list_planned(contender, batch, results)]
+        # The planner's choice has the link without a limit to itself, and no other.
+        limited = [rate for rate in rates if rate or not planned]
+        timed = [
+            (first._replace(setting=x), limited) for x in contender.settings[batch]
+        ]
+        timed += [(trial, [None]) for trial in planned if None in rates]
+        for trial, wanted in timed:
+            missing = [r for r in wanted if not results.get_pace(*trial[:3], r)]
             if not missing:
                 continue
             was_calm = watch_machine()
@@ -161,7 +187,7 @@ def _parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    stages = "tune", "paces", "repeat", "clock", "slowdown", "report"
+    stages = "tune", "plan", "paces", "repeat", "clock", "slowdown", "report"
     parser.add_argument("what", choices=stages)
     parser.add_argument("contenders", nargs="*", choices=[*BY_NAME, []], metavar="NAME")
     parser.add_argument(

@@ -16,7 +16,14 @@ from benchmarks.frontier.contenders import (
     Contender,
 )
 from benchmarks.frontier.results import FILE, Outcome, Results
-from benchmarks.frontier.tuning import find_pair, find_winner, iter_repeats, list_tuned
+from benchmarks.frontier.tuning import (
+    find_pair,
+    find_synchronous,
+    find_winner,
+    iter_repeats,
+    list_planned,
+    list_tuned,
+)
 
 PLOT = FILE.with_suffix(".svg")
 RATE_NAMES = dict(zip(RATES, ("no limit", "2 Mbit/s", "0.5 Mbit/s"), strict=True))
@@ -80,10 +87,8 @@ def _compare_steps(
     ours: Contender, batch: int, runs: Sequence[Run], results: Results
 ) -> str:
     """Returns the runs' steps over those of tuned synchronous training."""
-    [ddp] = [
-        c for c in CONTENDERS if (c.method, c.optimizer) == ("ddp", ours.optimizer)
-    ]
-    outcomes = map(results.get_outcome, iter_repeats(ddp, batch, results))
+    repeats = iter_repeats(find_synchronous(ours), batch, results)
+    outcomes = map(results.get_outcome, repeats)
     steps = [outcome.steps for outcome in outcomes if outcome]
     if len(steps) < len(runs) or not all(run.is_reached for run in runs):
         return MISSING
@@ -105,7 +110,8 @@ def _format_steps(outcome: Outcome) -> str:
 
 def _list_factors(results: Results) -> Iterator[list[object]]:
     for contender, batch in _iter_entries(results):
-        for trial, outcome in list_tuned(contender, batch, results):
+        entry = contender, batch, results
+        for trial, outcome in list_tuned(*entry) + list_planned(*entry):
             paces = [results.get_pace(*trial[:3], rate) for rate in RATES]
             yield [
                 *(batch, contender.title, trial.setting.name, trial.lr, trial.momentum),

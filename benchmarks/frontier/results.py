@@ -5,7 +5,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.frontier.clock import Run
-from benchmarks.frontier.contenders import TARGET, Contender, Setting, Trial
+from benchmarks.frontier.contenders import (
+    CODEC,
+    RULE,
+    TARGET,
+    Contender,
+    Setting,
+    Trial,
+)
 from diamond.runtime.comparison.curves import Point, count_steps_to
 from diamond.runtime.comparison.journal import Journal
 
@@ -25,6 +32,20 @@ class Outcome(NamedTuple):
     steps: float
     loss: float
     last_step: int
+
+
+class Choice(NamedTuple):
+    """The planner's rule and codec, and its factor on the steps without them."""
+
+    rule: str
+    codec: str
+    factor: float
+
+    @property
+    def setting(self) -> Setting:
+        """The choice as a setting of a contender."""
+        overrides = f"{RULE}={self.rule}", f"{CODEC}={self.codec}"
+        return Setting(f"{self.rule}, {self.codec}", overrides)
 
 
 class Results:
@@ -47,6 +68,15 @@ class Results:
         self._journal.put(
             _name_trial("curve", trial), [(s, round(x, 4)) for s, x in points]
         )
+
+    def get_choice(self, contender: Contender, batch: int) -> Choice | None:
+        """Returns the planner's choice without a limit, or None if it was not asked."""
+        choice = self._journal.get(("plan", contender.name, batch))
+        return None if choice is None else Choice(*choice)
+
+    def put_choice(self, contender: Contender, batch: int, choice: Choice) -> None:
+        """Keeps the planner's choice for the link without a limit."""
+        self._journal.put(("plan", contender.name, batch), choice)
 
     def get_pace(
         self, contender: Contender, batch: int, setting: Setting, rate: str | None

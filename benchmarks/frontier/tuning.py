@@ -71,6 +71,35 @@ def list_tuned(
     return list(best.values())
 
 
+def find_synchronous(ours: Contender) -> Contender:
+    """Returns PyTorch's DDP with the optimizer of one of Diamond's contenders."""
+    [ddp] = [
+        c for c in CONTENDERS if (c.method, c.optimizer) == ("ddp", ours.optimizer)
+    ]
+    return ddp
+
+
+def list_planned(
+    ours: Contender, batch: int, results: Results
+) -> list[tuple[Trial, Outcome]]:
+    """Returns the trial of the planner's choice, or nothing if it was not asked.
+
+    That trial is not tuned. It takes the rate and the momentum of the tuned DDP, and is
+    expected to need DDP's steps times the planner's factor. Only the clock tests that.
+    """
+    if (choice := results.get_choice(ours, batch)) is None:
+        return []
+    return [
+        (
+            trial._replace(contender=ours, setting=choice.setting),
+            Outcome(choice.factor * steps, loss, math.ceil(choice.factor * last_step)),
+        )
+        for trial, (steps, loss, last_step) in list_tuned(
+            find_synchronous(ours), batch, results
+        )
+    ]
+
+
 class Time(NamedTuple):
     """A trial's steps times its step time. `is_bound` if it gave up after those."""
 
@@ -87,9 +116,11 @@ def find_winner(
 
     A trial that gave up counts with the steps it took, so that its time is a lower
     bound, which is to the contender's advantage. One that diverged does not count.
+    Without a limit, the planner's choice takes the place of Diamond's tuned trials.
     """
     times = []
-    for trial, outcome in list_tuned(contender, batch, results):
+    planned = list_planned(contender, batch, results) if rate is None else []
+    for trial, outcome in planned or list_tuned(contender, batch, results):
         pace = results.get_pace(contender, batch, trial.setting, rate)
         if pace and math.isfinite(outcome.loss):
             steps = min(outcome.steps, outcome.last_step)

@@ -3,7 +3,8 @@
     python -m benchmarks.prediction.host_time --hosts 2
 
 Each follows products of some milliseconds, which evict gloo and TCP from the caches, as
-a step does. Hosts that share a core each see the time of both.
+a step does. The times are one host's processor time. They are also given in the units
+of `cost/collectives.py`, for which the start of a step is timed first.
 """
 
 import argparse
@@ -20,6 +21,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from benchmarks import network
 from benchmarks.frontier import footing
 from benchmarks.frontier.diamond_steps import join_hosts
+from benchmarks.frontier.planned import measure_host
 from benchmarks.prediction.collectives import KINDS, make_collective
 from diamond.compiler.plan import Message
 
@@ -33,20 +35,25 @@ def main() -> None:
     """Starts itself on every host."""
     parser = argparse.ArgumentParser("python -m benchmarks.prediction.host_time")
     parser.add_argument("--hosts", type=int, default=2)
+    parser.add_argument("--unlimited", action="store_true", help="shapes no link")
+    parser.add_argument("--start", type=float, help="seconds to start a step, if known")
     parser.add_argument("--is-host", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.is_host:
-        _print_times(arguments.hosts)
+        _print_times(arguments.hosts, arguments.start)
         return
+    start = arguments.start or measure_host().step_seconds
+    print(f"a step starts in {start * 1e3:.2f} ms", flush=True)
     command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--is-host"]
+    command.append(f"--start={start}")
     with network.opened(arguments.hosts) as net:
-        for host in net.hosts:
+        for host in () if arguments.unlimited else net.hosts:
             host.shape(RATE, BURST_BYTES)
         if any(network.run_on(net, command)):
             sys.exit("a host has failed; see above")
 
 
-def _print_times(size: int) -> None:
+def _print_times(size: int, start: float) -> None:
     footing.take(int(os.environ["RANK"]))
     peers = join_hosts()
     cases = [(kind, count) for kind in KINDS for count in SIZES]
@@ -61,7 +68,10 @@ def _print_times(size: int) -> None:
         small, large = (extra[kind, count] for count in SIZES)
         sent = Message(kind, "f32", SIZES[1]).wire_bytes(size)
         per_byte = (large - small) / sent
-        print(f"{kind}: {small * 1e3:.2f} ms, and {per_byte * 1e9:.1f} ns a byte sent")
+        print(
+            f"{kind}: {small * 1e3:.2f} ms, and {per_byte * 1e9:.1f} ns a byte sent; "
+            f"{small / start:.1f} starts, and {start / per_byte:,.0f} bytes a start"
+        )
     peers.all_gather(None)
 
 
@@ -83,9 +93,9 @@ def _prepare_step(
 def _time_step(step: Callable[[], jax.Array]) -> float:
     """Returns the time of the second of two calls, as the first aligns the hosts."""
     step().block_until_ready()
-    started = time.perf_counter()
+    started = time.process_time()
     step().block_until_ready()
-    return time.perf_counter() - started
+    return time.process_time() - started
 
 
 if __name__ == "__main__":

@@ -18,8 +18,9 @@ from benchmarks.frontier.contenders import (
 from benchmarks.frontier.contest import scheme_of
 from benchmarks.frontier.curves import SPACING
 from benchmarks.frontier.report import format_summary, format_tables
-from benchmarks.frontier.results import Results
+from benchmarks.frontier.results import Choice, Results
 from benchmarks.frontier.tuning import find_pair, find_winner, iter_repeats, iter_tuning
+from diamond.dsl.vocabulary import Cast
 from diamond.runtime.comparison.curves import Target, count_steps_to, follow
 
 BATCH = BATCHES[0]
@@ -82,6 +83,23 @@ def test_the_faster_setting_counts_at_each_rate(results, tmp_path):
     assert find_winner(DIAMOND, BATCH, "2mbit", reopened) == (often, 400, 50, False)
     assert find_winner(DIAMOND, BATCH, "500kbit", reopened) == (seldom, 600, 75, False)
     assert find_winner(DIAMOND, BATCH, None, reopened) is None
+
+
+def test_without_a_limit_the_planner_s_choice_enters_with_the_tuning_of_ddp(results):
+    tuned, *_ = tune(results, DIAMOND, 400, *[600] * 6)
+    _, ddp, *_ = tune(results, DDP, 300, 200, *[600] * 5)
+    for rate in (None, "2mbit"):
+        results.put_pace(tuned, rate, 0.01, 1000)
+    choice = Choice("synchronous", "cast", 1.5)
+    results.put_choice(DIAMOND, BATCH, choice)
+    assert find_winner(DIAMOND, BATCH, None, results) is None
+    planned = ddp._replace(contender=DIAMOND, setting=choice.setting)
+    results.put_pace(planned, None, 0.25, 1000)
+    assert find_winner(DIAMOND, BATCH, None, results) == (planned, 300, 75, False)
+    assert find_winner(DIAMOND, BATCH, "2mbit", results).trial == tuned
+    [replicas] = scheme_of("ddp", planned.overrides).replicas
+    assert replicas.compression == Cast()
+    assert "| synchronous, cast | 0.003 | 0.9 |" in format_tables(results)
 
 
 def test_a_contender_counts_only_with_all_its_trials(results):
