@@ -36,7 +36,7 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
     table, entry = scheme.data, find_model_entry(scheme.model)
     if not isinstance(table, Table):
         return
-    for setting in ("where", "levels", "fold"):
+    for setting in ("where", "levels", "fold", "known"):
         for term in getattr(table, setting):
             for message, advice in _find_problems(term, table):
                 yield Finding("D058", message, ("data", setting), help=advice)
@@ -54,11 +54,18 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
     if table.scale == "limits" and entry.name and not has_gradients:
         message = "`scale = limits` has no meaning for a model that learns by sums"
         yield Finding("D178", message, ("data", "scale"), help="use `standard`")
+    if table.known and (table.key or (entry.name and not has_gradients)):
+        other = "a `key`" if table.key else "a model that learns by sums"
+        message, path = f"`known` cannot be used with {other}", ("data", "known")
+        advice = "use `where` or `fold`"
+        yield Finding("D050", message, path, help=advice, is_unbuilt=True)
+    yield from _check_known(table)
     for name in list_cohort_settings(table):
         if table.key is not None:
             other, advice = "a `key`", "remove it, and prepare each party's file"
         elif has_gradients and name not in ("where", "missing", "fold"):
             other, advice = "gradient descent", "use a model that learns by sums"
+            advice += ", or list the values in `known`" * (name == "levels")
         else:
             continue
         setting = "missing = drop" if name == "missing" else name
@@ -108,6 +115,24 @@ def _check_registry_settings(scheme: Scheme, table: Table) -> Iterator[Finding]:
             "`follow_up` and the days between its dates need three different names"
         )
         yield Finding("D179", message, path, help="write `target = days`, for example")
+
+
+def _check_known(table: Table) -> Iterator[Finding]:
+    """Requires each term of `known` to state all that its column can hold."""
+    columns = [term.column.casefold() for term in table.known]
+    for term in table.known:
+        ends = (term.minimum, term.maximum) if isinstance(term, Within) else ()
+        if columns.count(term.column.casefold()) > 1:
+            problem, advice = "is stated twice", "keep one"
+        elif term.exclude:
+            problem, advice = "cannot have `exclude`", "state what the column can hold"
+        elif not all(isinstance(end, int | float) for end in ends):
+            problem, advice = "needs two numbers", "set `minimum` and `maximum`"
+        else:
+            continue
+        message = f"in `known`, `{term.column}` {problem}"
+        yield Finding("D058", message, ("data", "known"), help=advice)
+        return
 
 
 def _find_problems(

@@ -71,6 +71,11 @@ def _iter_leaks(scheme: Scheme) -> Iterator[Conflict]:
         reason = "`unit = person` for this data: nothing says whose row each is"
         advice = "use `data table`, with the column of the persons' IDs as `group`"
         yield ("train", "privacy", "unit"), reason, advice
+    held_out = getattr(scheme.data, "held_out", None)
+    if privacy.metrics == "noisy" and not isinstance(held_out, int | float):
+        reason = "`metrics = noisy` for this data: a held-out row may be trained on too"
+        advice = "use built-in data, with a fraction as `held_out`"
+        yield ("train", "privacy", "metrics"), reason, advice
     if getattr(scheme.model, "norm", None) == "batchnorm":
         reason = "`batchnorm`: its statistics mix the examples, and have no noise"
         other = "layernorm" if isinstance(scheme.model, ResNet) else "none"
@@ -78,7 +83,7 @@ def _iter_leaks(scheme: Scheme) -> Iterator[Conflict]:
     if isinstance(table := scheme.data, Table):
         if table.scale == "standard":
             reason = "`scale = standard`: the columns' means would have no noise"
-            yield ("data", "scale"), reason, "use `limits`, with ranges in `where`"
+            yield ("data", "scale"), reason, "use `limits`, with ranges in `known`"
         if table.missing == "mean":
             reason = "`missing = mean`: the columns' means would have no noise"
             yield ("data", "missing"), reason, "use `missing = drop`"
@@ -157,7 +162,7 @@ def check_budget(scheme: Scheme) -> Iterator[Finding]:
     for name in ("keep", "stop"):
         if getattr(train, name) is not None:
             message = (
-                f"`{name}` needs held-out metrics, which have no noise, and which the "
+                f"`{name}` needs held-out metrics without noise, which the "
                 "policy's `epsilon` keeps at the site"
             )
             path = ("train", name)  # type: ignore[assignment]

@@ -364,6 +364,12 @@ class Table(Term):
     `inputs = []` gives a model that learns by sums no numeric inputs. Any other model
     treats it as if `inputs` were left out.
 
+    `known` lets a run with `privacy` take nothing from single rows without noise.
+    Unlike `where`, it keeps every row. A number beyond its `within` counts as the
+    nearest end. A category gets the values of its `among` and one more, `other`, for
+    all the rest. The target gets the classes of its `among`, and any other class is
+    refused.
+
     A streamed table takes only the partition `files`, and needs 160 MiB of memory for
     each site that a process runs.
 
@@ -402,7 +408,7 @@ class Table(Term):
     weight: str | None = _column_arg("per-example loss weights")
     scale: str = arg(
         "`standard` scales numeric columns to mean 0 and variance 1 on the training "
-        "set, and `limits` maps the range of each in `where` to -1 .. 1",
+        "set, and `limits` maps the range of each in `known` or `where` to -1 .. 1",
         default="none",
         choices=("none", "standard", "limits"),
     )
@@ -470,6 +476,12 @@ class Table(Term):
         default=None,
         allows_bare_name=True,
         length=2,
+    )
+    known: tuple[Within | Among, ...] = arg(
+        "ranges of inputs, and values of categories and classes, that are stated in "
+        "advance and not learned from the rows",
+        default=(),
+        family="condition",
     )
 
 

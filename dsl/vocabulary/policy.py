@@ -129,7 +129,7 @@ class Policy(Term):
     )
     epsilon: float | None = arg(
         "privacy loss that all runs may spend together; it demands `privacy`, and "
-        "keeps held-out metrics at the site",
+        "keeps held-out metrics at the site unless they have noise",
         default=None,
         exclusive_minimum=0.0,
     )

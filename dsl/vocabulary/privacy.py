@@ -27,6 +27,15 @@ class Private(Term):
     person, whose `epsilon` and `delta` then add up. A run that has begun keeps its
     unit.
 
+    With `metrics = noisy`, a site under `diamondc join` adds noise to its held-out loss
+    and accuracy, and sends them even if its policy has an `epsilon`. Each person weighs
+    the same in them. Other metrics, such as `auroc`, stay at the site. The held-out
+    rows are not trained on, so they get the same `epsilon` and `delta` at no further
+    cost. The noise grows with the square root of the number of evaluations, and
+    `accuracy/noise` and `loss/noise` report its standard deviation. Two evaluations are
+    spare, for repeats, and after those the metrics stay at the site. `diamondc run`
+    sends nothing to a coordinator, and shows exact metrics.
+
     In a very short run, the probability that a given row is ever sampled may be close
     to `delta`. The guarantee would then hold with hardly any noise, and leave the
     sampled rows unprotected. So Diamond calibrates the noise for a `delta` of at most a
@@ -90,4 +99,15 @@ class Private(Term):
         default=8,
         minimum=1,
         maximum=1024,
+    )
+    metrics: str = arg(
+        "whether a site sends its coordinator exact held-out metrics, or the loss and "
+        "the accuracy with noise",
+        default="exact",
+        choices=("exact", "noisy"),
+    )
+    max_loss: float = arg(
+        "the most that one held-out row or person adds to a noisy loss",
+        default=4.0,
+        exclusive_minimum=0.0,
     )

@@ -139,16 +139,20 @@ def _make_hospitals() -> Files:
 
 
 def _make_clinics() -> Files:
+    """Writes each clinic's policy, and its patients with unequal numbers of visits."""
     rng, files = random.Random(0), {}
     for site, count in enumerate((3000, 2000, 4000)):
-        lines = ["age,pressure,ward,readmitted\n"]
-        for _ in range(count):
-            age, pressure = rng.randrange(18, 95), round(rng.gauss(130 + 5 * site, 18))
-            ward = rng.choice(("heart", "lung", "surgery"))
-            risk = (age - 62) / 9 + (pressure - 135) / 15 + (ward == "heart")
-            outcome = "yes" if risk + rng.gauss(0, 1) > 0 else "no"
-            lines.append(f"{age},{pressure},{ward},{outcome}\n")
+        lines = ["patient,age,pressure,ward,readmitted\n"]
+        for patient in range(count):
+            age, usual = rng.randrange(18, 95), rng.gauss(130 + 5 * site, 12)
+            for _ in range(math.ceil(rng.expovariate(0.4))):
+                pressure = round(rng.gauss(usual, 8))
+                ward = rng.choice(("heart", "lung", "surgery"))
+                risk = (age - 62) / 9 + (pressure - 135) / 15 + (ward == "heart")
+                outcome = "yes" if risk + rng.gauss(0, 1) > 0 else "no"
+                lines.append(f"c{site}-{patient},{age},{pressure},{ward},{outcome}\n")
         files[f"clinic{site}.csv"] = "".join(lines).encode()
+        files[f"policy{site}.diamond"] = _read("policy.diamond").encode()
     return files
 
 

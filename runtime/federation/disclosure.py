@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.site.farewell import encode_inputs, name_inputs
@@ -28,8 +28,8 @@ from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.promise import (
     TITLE,
     format_promise,
-    keeps_evaluations,
     make_promise,
+    withholds_metrics,
 )
 
 MIN_LISTED_BYTES = 2**14
@@ -96,13 +96,13 @@ def list_disclosures(
     if statistics and (size := len(encode_inputs(study))) >= MIN_LISTED_BYTES:
         inputs += f": {format_bytes(size)}"
     kinds, changes = _WITHOUT_PREVIEW[0], _CHANGES
-    rounds = _describe_rounds(study, keeps_evaluations(policies))
+    rounds = _describe_rounds(study, withholds_metrics(study.session.scheme, policies))
     if study.session.scheme.train.privacy:
         kinds = "the counts and names of the columns or classes that the scheme uses"
         changes = "those counts and names again, and whether its files have changed"
         # This is the coordinator's list. It does not know the sites' policies, so it
         # adds that a site's own privacy limit may keep the metrics from leaving.
-        if not statistics:
+        if not (statistics or has_noisy_metrics(study.session.scheme)):
             rounds.append("but no metrics from a site whose policy has an `epsilon`")
     sections = {
         "once, and passed on to the other sites": statistics or [kinds],
@@ -149,10 +149,12 @@ def _describe_rounds(study: Study, keeps_metrics: bool) -> list[str]:
     if session.scheme.train.privacy is None:
         lines.append("the mean loss of each round")
     evaluated = study.list_evaluated_steps()
+    is_noisy = has_noisy_metrics(session.scheme)
     if count_held_out(study.session.data) and not keeps_metrics:
         times = format_count(len(evaluated), "time")
-        lines.append(f"the sums of metrics over its held-out examples, {times}")
-    if study.binned and not keeps_metrics:
+        sums = "noisy sums of loss and accuracy" if is_noisy else "sums of metrics"
+        lines.append(f"the {sums} over its held-out examples, {times}")
+    if study.binned and not (keeps_metrics or is_noisy):
         lines.append("with those, for `auroc`, counts of each class in bins of scores")
     if study.skips_batches:
         lines.append(

@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary.queries.members import count_member_devices, count_w
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import (
     get_partition,
+    has_noisy_metrics,
     is_masked,
     replicas_agree_after,
 )
@@ -50,6 +51,7 @@ from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.robust import find_bypasses
+from diamond.runtime.privacy.metrics import list_noisy_sums
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.evaluation.site_metrics import choose_bins
 from diamond.runtime.training.saving.run_store import describe_session
@@ -193,6 +195,8 @@ def plan_study(
         rules=rules,
     )
     study = Study(session, devices)
+    if has_noisy_metrics(scheme):
+        _ = study.sum_names  # This refuses metrics that no noise could cover.
     if is_masked(scheme) and any(map(study.needs_mean, study.list_evaluated_steps())):
         raise InvalidSchemeError(
             "the sums are masked, but the run ends between two exchanges, so each site "
@@ -387,7 +391,9 @@ class Study(BaseStudy):
         """The values that an evaluation sums over a site's held-out examples."""
         task, shapes = self.session.task, self.session.row_shapes
         outputs = jax.eval_shape(task.measure, trace_model_state(task), shapes)
-        return sorted(outputs.keys() - {PREDICTED})
+        names = sorted(outputs.keys() - {PREDICTED})
+        is_noisy = has_noisy_metrics(self.session.scheme)
+        return list_noisy_sums(task, names) if is_noisy else names
 
     @cached_property
     def digest(self) -> str:

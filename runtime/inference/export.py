@@ -45,6 +45,7 @@ from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
+from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
@@ -105,7 +106,11 @@ def export_weights(
             f"arrays to a {SUFFIX} file"
         )
     tensors, names = open_predictor(run).export()
-    metadata = {"scheme": scheme.name, "step": str(run.step), **names}
+    # The promise goes into the file of the weights, so that it is never parted from
+    # them.
+    promise = read_promise(run.directory) if scheme.train.privacy else {}
+    notes = {"privacy": json.dumps(promise)} if promise else {}
+    metadata = {"scheme": scheme.name, "step": str(run.step), **names, **notes}
     try:
         is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
         export_target.check_spares_base(run, to)
@@ -156,10 +161,10 @@ def export_weights(
         elif adapter and isinstance(scheme.model, Transformer):
             export_target.check_adapter_directory(run, to)
             write_adapter(
-                scheme, tensors, to, export_target.read_origin(run).get("path")
+                scheme, tensors, to, export_target.read_origin(run).get("path"), notes
             )
         else:
-            _write_model_directory(run, tensors, to)
+            _write_model_directory(run, tensors, to, notes)
     except ValueError as error:
         raise InvalidSchemeError(f"cannot export `{scheme.name}`: {error}") from error
     except OSError as error:
@@ -167,21 +172,25 @@ def export_weights(
     return run.step
 
 
-def _write_model_directory(run: TrainedRun, tensors: Tensors, directory: Path) -> None:
+def _write_model_directory(
+    run: TrainedRun, tensors: Tensors, directory: Path, notes: dict[str, str]
+) -> None:
     """Writes the weights, config and tokenizer in the `transformers` format."""
     model = run.scheme.model
     if get_folder(model):
         files = export_torch.collect_library_files(run, tensors)
         files |= _add_turn_end(run, files)
         stale = export_target.find_stale_files(run, directory, files)
-        write_files(directory, SINGLE_FILE, tensors, files)
+        write_files(directory, SINGLE_FILE, tensors, files, notes)
     elif isinstance(model, Transformer) and (
         model.experts or not find_experts(run.scheme)
     ):
         files = _collect_config_files(run)
         files |= _add_turn_end(run, files)
         stale = export_target.find_stale_files(run, directory, files)
-        write_hugging_face(model, tensors, directory, files.pop(CONFIG, None), files)
+        write_hugging_face(
+            model, tensors, directory, files.pop(CONFIG, None), files, notes
+        )
     else:
         raise InvalidSchemeError(
             "only an imported model, or a `transformer` that declares any experts "

@@ -64,7 +64,9 @@ def check_file(path: Path) -> None:
     check_replaceable(
         path,
         "export",
-        lambda _: read_metadata(path).keys() - {"columns"} == {"scheme", "step"},
+        lambda _: (
+            read_metadata(path).keys() - {"columns", "privacy"} == {"scheme", "step"}
+        ),
     )
 
 

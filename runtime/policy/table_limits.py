@@ -34,6 +34,7 @@ from diamond.runtime.tables.files.source import RowBlock, find_table_files
 from diamond.runtime.tables.open import ScannedTable, scan_table
 from diamond.runtime.tables.rows.conditions import mark_gaps, mark_values
 from diamond.runtime.tables.rows.folds import OTHER, fold_column, is_folded
+from diamond.runtime.tables.rows.known import find_known
 from diamond.runtime.tables.rows.layout import list_roles, read_features
 from diamond.runtime.tables.rows.stats import make_held_out_mask, read_weights
 
@@ -109,6 +110,8 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
     # Targets that are probabilities are not sent, and need no count.
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
+    # The values that the scheme states in advance are sent whether or not they occur.
+    named = [name for name in named if not find_known(config, name, Among)]
     full = np.inf if table.cohort.is_weighted else stats.num_train
     sparse = [i for i, count in enumerate(stats.counts) if 0 < count < full]
     read_row, minimum = table.make_row_reader(), limits.min_departures

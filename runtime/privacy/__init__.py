@@ -14,5 +14,7 @@ noise was calibrated for. A run passes through it in this order:
 4. `accounting.py` finds how much noise keeps that promise over all steps.
 5. For each step, `budget.py` counts one more sample, and `sampling.py` draws it.
 
-Start reading at `open_batches` in `budget.py`, which joins the last three stages.
+A site may also send its held-out metrics with noise, which `metrics.py` adds.
+
+Start reading at `open_batches` in `budget.py`, which joins stages 3 to 5.
 """

@@ -13,10 +13,11 @@ the rows, for some of the devices of one process. Each part has a count of its o
 import contextlib
 import datetime
 import math
+import os
 import secrets
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,9 @@ from typing import Any
 from diamond.dsl.legality.policy import check_window
 from diamond.dsl.legality.privacy import check_person
 from diamond.dsl.legality.timeline import iter_segments
+from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_may_differ
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.prefetch import DEFAULT_DEPTH
 from diamond.runtime.data.python.user_datasets import count_held_out
@@ -37,6 +40,7 @@ from diamond.runtime.privacy.ledger import (
     locate_budget,
     read_ledger,
 )
+from diamond.runtime.privacy.metrics import count_allowed_evaluations
 from diamond.runtime.privacy.promise import (
     keeps_evaluations,
     make_promise,
@@ -57,6 +61,8 @@ SPARE_SHARE, MIN_SPARE = 0.05, 5
 STEPS_PER_WRITE = 1 / 1000
 # The ledgers store `Sampling.max_sample` under this name.
 _MAX_SAMPLE = "padded rows of a part"
+# The noise depends on these fields of a booking, so a resumed run must keep them.
+_FIXED = "unit", "epsilon", "delta", "steps", "evaluations"
 _ANEW = "train in a new directory, whose epsilon adds to this run's"
 
 
@@ -216,15 +222,39 @@ class Budget:
                         if booked and booked.drawn.get(str(part), 0) >= number:
                             booked.drawn[str(part)] -= number
 
+    def charge_evaluation(self) -> int:
+        """Counts one evaluation whose metrics leave with noise, before they leave.
+
+        Returns:
+            The number of evaluations that the noise must be calibrated for, or 0 if
+            they are used up.
+        """
+        allowed = self._booking.evaluations
+        for path, policy in self._ledgers.items():
+            with self._lock, self._edit_booking(path, policy) as booked:
+                if booked.evaluated >= allowed:
+                    return 0
+                booked.evaluated += 1
+        return allowed
+
+    @contextlib.contextmanager
+    def _edit_booking(self, path: Path, policy: Policy | None) -> Iterator[Booking]:
+        """Yields the run's booking in a ledger, and adds it if the policy allows."""
+        wanted = self._booking
+        with edit_ledger(path) as ledger:
+            ledger.check_room(self._name, wanted, policy)
+            unused = replace(wanted, drawn={}, evaluated=0)
+            booked = ledger.runs.setdefault(self._name, unused)
+            _check_unchanged(booked, wanted)
+            booked.study = wanted.study
+            yield booked
+
     def _reserve(
         self, path: Path, policy: Policy | None, parts: list[int], count: int
     ) -> int:
         """Records up to `count` further draws of each part, and returns how many."""
         wanted = self._booking
-        with edit_ledger(path) as ledger:
-            ledger.check_room(self._name, wanted, policy)
-            booked = ledger.runs.setdefault(self._name, replace(wanted, drawn={}))
-            _check_unchanged(booked, wanted)
+        with self._edit_booking(path, policy) as booked:
             drawn = {str(part): booked.drawn.get(str(part), 0) for part in parts}
             count = min(count, wanted.steps - max(drawn.values()))
             if count <= 0:
@@ -234,7 +264,6 @@ class Budget:
                     "model of the last checkpoint, set `steps` to its step"
                 )
             booked.sampling |= wanted.sampling
-            booked.study = wanted.study
             booked.drawn |= {part: n + count for part, n in drawn.items()}
         return count
 
@@ -263,8 +292,7 @@ def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
 def _check_unchanged(booked: Booking, wanted: Booking) -> None:
     """Raises `SetupError` if a resumed run would need other noise than it has had."""
     before, after = (
-        {name: getattr(x, name) for name in ("unit", "epsilon", "delta", "steps")}
-        | x.sampling
+        {name: getattr(x, name) for name in _FIXED} | x.sampling
         for x in (booked, wanted)
     )
     # A process knows the numbers of rows only of its own sites, so the two bookings may
@@ -357,6 +385,10 @@ def open_batches(
         study=scheme.name,
         date=datetime.datetime.now(datetime.UTC).date().isoformat(),
     )
+    if has_noisy_metrics(scheme):
+        wanted.evaluations = count_allowed_evaluations(scheme.train)
+        # Other settings could hold out a row that earlier steps have trained on.
+        numbers["data"] = format_term(unset_may_differ(scheme.data))
     with edit_ledger(path) as ledger:
         name, booked = next(iter(ledger.runs.items()), (secrets.token_hex(8), wanted))
         if saved_step and not booked.num_drawn:
@@ -365,7 +397,10 @@ def open_batches(
                 f"`{PRIVACY_FILE}`, so nothing can be promised of them: choose another "
                 "output directory"
             )
-        if booked.num_drawn:
+        if booked.num_drawn or booked.evaluated:
+            # Like the steps, the evaluations stay those that the run began with.
+            if wanted.evaluations and booked.evaluations:
+                wanted.evaluations = booked.evaluations
             _check_unchanged(booked, replace(wanted, steps=booked.steps))
             numbers = booked.sampling | numbers
             wanted = replace(booked, sampling=numbers, study=scheme.name)
@@ -377,6 +412,10 @@ def open_batches(
                 f"{steps:,}: lower `steps`, or {_ANEW}"
             )
         ledger.runs = {name: wanted}
+        if is_served:
+            budgets = (locate_budget(x).resolve() for x in policies)
+            own = (os.path.relpath(x, run.path.resolve()) for x in budgets)
+            ledger.budgets = [*dict.fromkeys([*ledger.budgets, *own])]
         ledger.promise = make_promise(scheme, policies.values(), ledger.promise)
     _describe_budget(data, sampling, wanted, note)
     # At a site that joins a coordinator, the user has already seen how much of the
@@ -394,7 +433,13 @@ def open_batches(
     ledgers[path.resolve()] = ledgers.pop(path.resolve(), None)
     budget = Budget(name, wanted, ledgers)
     return PrivateBatches(
-        data, sampling, wanted.steps, budget.charge, num_processes, budget.refund
+        data,
+        sampling,
+        wanted.steps,
+        budget.charge,
+        num_processes,
+        budget.refund,
+        budget.charge_evaluation,
     )
 
 

@@ -12,9 +12,19 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import escape_text
-from diamond.dsl.vocabulary import Chats, Images, Policy, Scheme, Table, Text
+from diamond.dsl.vocabulary import (
+    Among,
+    Chats,
+    Huber,
+    Images,
+    MeanSquaredError,
+    Policy,
+    Scheme,
+    Table,
+    Text,
+)
 from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.dsl.vocabulary.queries.roles import find_person_column
+from diamond.dsl.vocabulary.queries.roles import find_person_column, has_noisy_metrics
 from diamond.runtime.failures import SetupError
 from diamond.runtime.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.storage.run_layout import PRIVACY_FILE
@@ -45,12 +55,17 @@ _OLD_MARK = "digests in the run directory"
 
 
 def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
-    """Returns whether held-out metrics must stay at the site.
+    """Returns whether exact held-out metrics must stay at the site.
 
-    The metrics are computed without noise, so epsilon does not bound what they reveal.
-    They therefore stay at the site if any of the policies limits `epsilon`.
+    Those metrics have no noise, so epsilon does not bound what they reveal. They
+    therefore stay at the site if any of the policies limits `epsilon`.
     """
     return any(policy and policy.epsilon is not None for policy in policies)
+
+
+def withholds_metrics(scheme: Scheme, policies: Iterable[Policy | None]) -> bool:
+    """Returns whether a site sends its coordinator no metrics, not even with noise."""
+    return keeps_evaluations(policies) and not has_noisy_metrics(scheme)
 
 
 def make_promise(
@@ -82,12 +97,17 @@ def make_promise(
         unit = f"one person, with all the rows that have their `{column}`"
     outside = [
         *(line for line, applies in lasting.items() if applies or line in used),
-        "the numbers of rows, the shape of an example, the highest class or token in "
-        "an array, and the names of columns, classes and categories",
+        "the numbers of rows, and the names of columns"
+        if _has_known_values(scheme)
+        else "the numbers of rows, the shape of an example, the highest class or token "
+        "in an array, and the names of columns, classes and categories",
         *_list_table_exceptions(scheme),
         "each row's place, and so any value by which rows are sorted, held out or "
         "dealt to sites, such as an image's class",
-        "the held-out examples: their metrics have no noise"
+        "the exact held-out metrics, which `run` and each site show; those that a site "
+        "sends to a coordinator have noise, and keep the promise for the held-out ones"
+        if has_noisy_metrics(scheme)
+        else "the held-out examples: their metrics have no noise"
         + ", and stay at the site" * is_kept,
         "one digest of the data in each checkpoint, which confirms a guess of a row if "
         "the others in it are known, and shows whether the data has changed",
@@ -105,6 +125,16 @@ def make_promise(
         "unit": unit,
         "outside": outside,
     }
+
+
+def _has_known_values(scheme: Scheme) -> bool:
+    """Returns whether the scheme states all categories and classes of a table."""
+    if not isinstance(table := scheme.data, Table):
+        return False
+    has_classes = not isinstance(scheme.train.loss, MeanSquaredError | Huber)
+    names = [*table.categories, *[table.target or ""] * has_classes]
+    known = {x.column.casefold() for x in table.known if isinstance(x, Among)}
+    return known.issuperset(name.casefold() for name in names)
 
 
 def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:

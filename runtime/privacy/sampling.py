@@ -197,6 +197,8 @@ class PrivateBatches(RationedBatches):
         num_processes: The number of processes that share the mesh.
         refund: A function that gives unused draws of the given parts back to the
             budget.
+        charge_evaluation: A function that counts one noisy evaluation. It returns the
+            number of those that the noise is calibrated for, or 0 if they are used up.
     """
 
     def __init__(
@@ -207,13 +209,14 @@ class PrivateBatches(RationedBatches):
         charge: Callable[[range], None],
         num_processes: int = 1,
         refund: Callable[[range, int], None] = lambda parts, count: None,
+        charge_evaluation: Callable[[], int] = lambda: 0,
     ) -> None:
         self._data, self._sampling, self._charge = data, sampling, charge
         self._num_processes, self._refund = num_processes, refund
         self._parts = range(0)  # A process draws the same parts of every batch.
         sites = data.datasets if isinstance(data, SiteDataset) else {0: data}
         self._sites = {site: to_rows(number_examples(x)) for site, x in sites.items()}
-        self._steps = steps
+        self._steps, self.charge_evaluation = steps, charge_evaluation
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._data, name)

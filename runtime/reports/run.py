@@ -21,6 +21,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.checkpoints.manifest import read_manifest
 from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import Failure, SetupError
+from diamond.runtime.federation.protocol import ROSTER
 from diamond.runtime.federation.record import CHANGE, read_record, read_site_file
 from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.trained_run import read_run
@@ -31,13 +32,21 @@ from diamond.runtime.privacy.promise import TITLE, format_promise
 from diamond.runtime.reports.sections import Report, Section, format_records
 from diamond.runtime.reports.study import describe_findings, describe_flow
 from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.storage.masks import name_roster, read_masks
 from diamond.runtime.storage.run_layout import (
     BRANCHED_AT,
     DISCLOSURES,
     RunDirectory,
     format_step_name,
 )
-from diamond.runtime.training.metrics import Record, is_number, iter_records
+from diamond.runtime.storage.sites import label_sites, read_site_names
+from diamond.runtime.training.metrics import NOISE, Record, is_number, iter_records
+
+_NOISY = (
+    f"Each site has added noise to these metrics. A column that ends in `{NOISE}` has "
+    "the standard deviation of that noise, and not the error from the choice of "
+    "held-out examples. Each example's loss is cut at the scheme's `max_loss`."
+)
 
 
 def report_run(run_dir: Path) -> Report:
@@ -80,6 +89,7 @@ def report_run(run_dir: Path) -> Report:
     if status.privacy:
         text = "\n".join(format_promise(status.privacy))
         sections.append(Section(TITLE.capitalize(), text=text))
+    sections += _describe_sites(run_dir, served.gathered.get(ROSTER))
     if lines := meta.get(DISCLOSURES):
         note = "As planned before the first step. Names are those of all sites."
         sections.append(Section("What left each site", (), [note], "\n".join(lines)))
@@ -93,6 +103,23 @@ def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
     if versions := meta.get("versions"):
         listing = ", ".join(map(" ".join, versions.items()))
         yield Section("Versions that ran", notes=[listing])
+
+
+def _describe_sites(run_dir: Path, offers: list[Any] | None) -> Iterator[Section]:
+    """Yields the sections with the sites' names, and with the code of their masks.
+
+    A site has stored that code. A coordinator has the sites' `offers` of keys instead.
+    """
+    if names := read_site_names(run_dir):
+        rows = [{"site": site, "name": names[site]} for site in sorted(names, key=int)]
+        yield Section("Sites", format_records(rows))
+    if code := name_roster(offers) if offers else read_masks(run_dir).roster:
+        note = (
+            "The coordinator saw only totals over all sites. The sites' keys have the "
+            f"code {code}. If each site's own report has the same code, no key was "
+            "replaced and no site invented."
+        )
+        yield Section("Masked sums", notes=[note])
 
 
 def _read_last(run_dir: Path, key: str) -> Record:
@@ -128,12 +155,13 @@ def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
         yield Section(titles[name], table, draw=partial(plot, name))
     if status.evaluation:
         sites = _read_last(run_dir, "evaluation").get("sites", [])
-        parts = {f"site {i}": x for i, x in enumerate(sites)}
+        parts = {f"site {label_sites(run_dir, i)}": x for i, x in enumerate(sites)}
         parts = {"all": status.evaluation} | parts
         table = format_records([{"": name} | x for name, x in parts.items()])
         metric = next((name for name in status.evaluation if name != "loss"), "")
         title = f"Held-out metrics at step {status.evaluated_step:,}"
-        yield Section(title, table, draw=partial(plot, metric))
+        notes = [_NOISY] * any(name.endswith(NOISE) for name in status.evaluation)
+        yield Section(title, table, notes, draw=partial(plot, metric))
 
 
 def _describe_bytes(
@@ -178,5 +206,11 @@ def _describe_bytes(
             "taken, without headers, evaluations and what XLA's partitioner adds."
         )
     if sent.total():
-        rows = ([name, format_bytes(x), f"{x:,.0f}"] for name, x in sent.items())
+        names = {
+            f"site {i}": f"site {label_sites(run_dir, i)}" for i in range(len(sent))
+        }
+        rows = (
+            [names.get(name, name), format_bytes(x), f"{x:,.0f}"]
+            for name, x in sent.items()
+        )
         yield Section("Bytes sent", [["sender", "sent", "in bytes"], *rows], [note])

@@ -7,9 +7,13 @@ the same sites as before, and that all of them resume from the same model.
 `diamondc status` also reads the file.
 """
 
+import base64
+import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.storage import files
@@ -40,6 +44,18 @@ class MasksFile:
         """Saves the file, or raises `SetupError`."""
         with wrap_os_errors(f"{run_dir / MASKS_FILE} cannot be written"):
             files.write_atomic(run_dir, MASKS_FILE, json.dumps(asdict(self)).encode())
+
+
+def name_roster(offers: Sequence[Any]) -> str:
+    """Returns a code of 128 bits that identifies the sites' lasting keys.
+
+    Each site's offer begins with its key. The sites' users compare the code with each
+    other, to be sure that the coordinator has not replaced a key or invented a site.
+    """
+    text = json.dumps(["diamond roster", [offer[0] for offer in offers]])
+    bits = hashlib.sha256(text.encode()).digest()[:16]
+    letters = base64.b32encode(bits).decode().rstrip("=").lower()
+    return "-".join(letters[start : start + 4] for start in range(0, len(letters), 4))
 
 
 def read_masks(run_dir: Path) -> MasksFile:

@@ -55,6 +55,7 @@ from diamond.runtime.tables.rows.doubts import list_name_doubts, list_row_doubts
 from diamond.runtime.tables.rows.examples import ExampleReader
 from diamond.runtime.tables.rows.folds import fold_stats
 from diamond.runtime.tables.rows.inputs import InputEncoder, OneHotRows
+from diamond.runtime.tables.rows.known import state_known
 from diamond.runtime.tables.rows.layout import (
     choose_columns,
     count_row_bytes,
@@ -361,6 +362,7 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
         split: HeldOutSplit, stats: TableStats, is_large: bool = False
     ) -> ScannedTable:
         stats = fold_stats(config, layout, stats, is_exact, log)
+        stats = state_known(blocks, config, layout, stats, options)
         parts = config, options, blocks, layout, split, stats, reading, roles
         unmatched = find_unmatched(cohort, blocks, log)
         table = ScannedTable(*parts, is_large, limit, text, cohort, unmatched)

@@ -43,6 +43,9 @@ RESTARTS_COMPARISON = "restarts_comparison"
 EVALUATION_KEYS = "evaluation", RESTARTS_COMPARISON
 # This key marks the step at which a statistical model has converged.
 CONVERGED = "converged"
+# If a sum has the noise of differential privacy, the variance of that noise comes with
+# it, under the sum's name with this ending. Variances add up over sites, as sums do.
+NOISE = "/noise"
 NOT_CONVERGED = as_warning(
     "the model has not converged: raise `train.steps` to continue, or start "
     "anew with a larger `tolerance`"

@@ -27,7 +27,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def next_commands(out):
-    lines = out.partition("Next:\n")[2].splitlines()
+    lines = out.partition("Next:\n")[2].partition("\n\n")[0].splitlines()
     return [shlex.split(line, comments=True) for line in lines]
 
 
@@ -128,7 +128,26 @@ def test_the_shards_need_their_extra_before_anything_is_written(call, monkeypatc
 
 def test_the_private_template_shows_the_way_to_real_sites(call):
     out = call("new", "p", "--template", "private")[1]
-    assert re.search(r"serve p\.diamond.*\n.*invite.*\n.*join .* --policy", out)
+    assert re.search(r"(?s)serve p\.diamond.*invite.*join .* --policy", out)
+    assert call("check", "p/p.diamond", "--policy", "p/policy2.diamond")[0] == 0
+
+
+@pytest.mark.slow
+def test_the_printed_commands_serve_the_private_template(call):
+    served = call("new", "p", "--template", "private")[1].partition("instead:\n")[2]
+    script = "".join(x for x in served.splitlines(True) if x.startswith(" "))
+    define = f'diamondc() {{ "{sys.executable}" -m diamond.runtime.cli "$@"; }}\n'
+    done = subprocess.run(
+        ["bash", "-ec", define + script], capture_output=True, text=True, cwd="p"
+    )
+    assert done.returncode == 0 and "warning:" not in done.stderr, done.stderr
+    assert "epsilon: 2 is spent of 8" in done.stdout
+    [status] = json.loads(call("status", "p/runs/served", "--format=json")[1])
+    assert status["evaluation"]["accuracy"] > 0.8
+    page = Path("p/report.html").read_text()
+    [code] = {*re.findall(r"sites with the code (\S+)", done.stderr)}
+    for words in (code, "Clinic2", "accuracy/noise", "protects one person"):
+        assert words in page
 
 
 def test_two_sites_learn_from_their_own_files(call):

@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+import diamond
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.privacy.ledger import FORMAT, edit_ledger, read_ledger
+from diamond.runtime.weights.safetensors import read_metadata
 from tests.releases.expected import assert_has, assert_weights, drop_wording, read_lines
 
 COMMAND = ("run", "tiny.diamond", "--policy=policy.diamond", "--format=json")
@@ -49,6 +51,13 @@ def test_a_private_run_opens(feature, copy_private, call_json):
     [status] = call_json("status", "run", "--format=json")
     assert_has(status, drop_wording(stored["status"]))
     assert_weights("run", stored["weights"])
+
+
+def test_the_export_of_a_private_run_has_its_promise(copy_private):
+    copy_private("private")
+    diamond.export("run", "weights.safetensors")
+    promise = json.loads(read_metadata(Path("weights.safetensors"))["privacy"])
+    assert (promise["epsilon"], promise["unit"][:16]) == (3, "one training row")
 
 
 def test_the_budget_of_the_site_is_still_booked(copy_private, capsys):

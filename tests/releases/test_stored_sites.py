@@ -19,6 +19,8 @@ from diamond.runtime.federation.network.invitation import (
 )
 from diamond.runtime.privacy.ledger import read_ledger
 from diamond.runtime.privacy.promise import read_promise
+from diamond.runtime.reports.run import report_run
+from diamond.runtime.storage.masks import read_masks
 from tests.helpers.studies import Consortium
 from tests.releases.expected import assert_has, assert_weights, drop_wording
 
@@ -66,6 +68,14 @@ def test_a_served_run_opens(feature, copy_release, call_json):
     assert_has(call_json("audit", "site0", "--format=json"), stored["audit"])
     for run in ("run", "site0"):
         assert_weights(run, stored["weights"])
+
+
+def test_the_reports_have_the_code_that_the_sites_compared(copy_release):
+    copy_release("d1d4dddc/masked")
+    code = read_masks(Path("site0")).roster
+    coordinator, site = (str(report_run(Path(x)).sections) for x in ("run", "site0"))
+    assert code and code in coordinator and code in site
+    assert "['2', 'Clinic2']" in coordinator and "site 1 (Clinic1)" in coordinator
 
 
 def test_the_invitations_are_read(copy_release):

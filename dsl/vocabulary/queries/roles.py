@@ -207,6 +207,12 @@ def find_person_column(scheme: Scheme) -> str | None:
     return table.group if has_persons and isinstance(table, Table) else None
 
 
+def has_noisy_metrics(scheme: Scheme) -> bool:
+    """Returns whether sites add noise to the held-out metrics that they send."""
+    privacy = scheme.train.privacy
+    return privacy is not None and privacy.metrics == "noisy"
+
+
 def count_unit_rows(scheme: Scheme) -> int:
     """Returns how many rows of a private batch make up one gradient to clip."""
     privacy = scheme.train.privacy

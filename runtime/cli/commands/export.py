@@ -57,7 +57,8 @@ def export(
     deletes none that you added. It never overwrites the base weights or another model.
 
     The file of a model that learns by sums names its features, classes and categories
-    in the metadata entry `columns`.
+    in the metadata entry `columns`. The weights of a run with differential privacy have
+    its promise in the entry `privacy`, as JSON.
     """
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.export import export_weights

@@ -31,12 +31,17 @@ EPILOG = "\n".join(
     ]
 )
 
-REAL_SITES = """
-`run` simulates the sites. With real ones, which need the extra `sites`, use:
-  as the coordinator  diamondc serve {name}.diamond --listen HOST:PORT --out runs/served
-  for each site N     diamondc invite runs/served --site N > invitation.txt
-  at that site        diamondc join invitation.txt --policy policy.diamond
-A site's policy.diamond is its budget: policy {{ epsilon = 8; delta = 1e-4 }}"""
+SERVED = """
+`run` simulates the sites. With the extra `sites`, these commands serve them instead:
+  diamondc serve {name}.diamond --listen 127.0.0.1:0 --out runs/served &
+  for n in 0 1 2; do
+    diamondc invite runs/served --site $n --name Clinic$n > $n.txt
+    diamondc join $n.txt --policy policy$n.diamond --out runs/clinic$n --yes &
+  done; wait
+  diamondc report runs/served --to report.html
+  diamondc audit policy0.diamond
+Real sites each join from their own machine, without --yes. For them, listen on an
+address that they can reach."""
 
 
 @click.command(epilog=EPILOG)
@@ -65,11 +70,11 @@ def new(name: str, template: str) -> None:
         print_note(
             f"this is the template {template}; --template {name} selects that one"
         )
-    if TEMPLATES[template].is_for_sites:
-        click.echo(REAL_SITES.format(name=scheme_name))
     click.echo("\nNext:")
     for command in _list_next_commands(directory, scheme_name, template):
         click.echo(f"  {command}")
+    if TEMPLATES[template].is_for_sites:
+        click.echo(SERVED.format(name=scheme_name))
 
 
 def _derive_scheme_name(directory: str) -> str:

@@ -14,7 +14,6 @@ Site 0 also gives all sites a common key, with which they verify the totals (see
 can undo. docs/algorithms/masked.md describes the whole protocol.
 """
 
-import base64
 import hashlib
 import json
 import re
@@ -40,6 +39,7 @@ from diamond.runtime.federation.masks.tags import (
 )
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.protocol import PolicyError, refuse, require
+from diamond.runtime.storage.masks import name_roster
 
 Offer = list[str]
 SEAL_WORDS = 8  # A site's seal has this many words of 32 bits.
@@ -57,17 +57,6 @@ def is_offer(value: Any) -> bool:
     """Returns whether a JSON value has the form of an offer."""
     is_texts = type(value) is list and [*map(type, value)] == [str] * 4
     return is_texts and bool(_OFFER.fullmatch(" ".join(value)))
-
-
-def name_roster(offers: Sequence[Offer]) -> str:
-    """Returns a code of 128 bits that identifies the sites' lasting keys.
-
-    The sites' users compare it with each other, to be sure that the coordinator has not
-    replaced a key or invented a site.
-    """
-    bits = bytes.fromhex(digest("diamond roster", [offer[0] for offer in offers]))[:16]
-    letters = base64.b32encode(bits).decode().rstrip("=").lower()
-    return "-".join(letters[start : start + 4] for start in range(0, len(letters), 4))
 
 
 def list_met_minimums(offers: Iterable[Offer]) -> list[int]:

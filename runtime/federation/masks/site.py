@@ -43,7 +43,7 @@ from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.protocol import PolicyError, refuse, require
 from diamond.runtime.federation.site.guard import receive_answer
 from diamond.runtime.federation.study import Study
-from diamond.runtime.privacy.promise import keeps_evaluations
+from diamond.runtime.privacy.promise import withholds_metrics
 from diamond.runtime.storage.masks import read_masks
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
@@ -105,7 +105,8 @@ class SiteMasks:
         """
         policies = [*filter(None, (*self.policies, self.scheme.policy))]
         least = max((policy.sites or 1 for policy in policies), default=1)
-        least = least if holds_out and not keeps_evaluations(policies) else 0
+        if not holds_out or withholds_metrics(self.scheme, policies):
+            least = 0
         return Masker(self.identity.key, self.identity.site, self.run, least)
 
     def accept(self, masker: Masker, offers: Any) -> None:

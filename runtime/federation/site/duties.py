@@ -7,12 +7,14 @@ coordinator.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import jax
 import numpy as np
 
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import make_zeros
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
@@ -26,12 +28,19 @@ from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.protocol import MetricSums, SiteReady, require
 from diamond.runtime.federation.site.catch_up import IdleState
 from diamond.runtime.federation.study import Study
+from diamond.runtime.privacy.metrics import add_noise, measure_units
+from diamond.runtime.privacy.sampling import PrivateBatches
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.evaluation.site_metrics import (
     Sums,
     average_sums,
     make_site_measure,
+    measure_rows,
 )
 from diamond.runtime.training.metrics import Metrics, format_metrics
+
+# A site warns if `max_loss` cuts more than this share of its held-out losses.
+MAX_CUT_SHARE = 0.05
 
 
 class SiteDuties:
@@ -44,7 +53,7 @@ class SiteDuties:
         progress: Receives notes for the user.
         batches: The dataset from which the site's steps read.
         keep_metrics: Receives the step and the metrics of each evaluation, if they must
-            not leave the site.
+            not leave the site without noise.
 
     Attributes:
         get_history: Returns the coordinator's name for the latest start of training,
@@ -209,5 +218,32 @@ class SiteDuties:
         if self._keep_metrics:
             if step and metrics:
                 self._keep_metrics(step, metrics)
-            sums = Sums({}, 0, [np.zeros_like(counts) for counts in sums.bins])
+            bins = [np.zeros_like(counts) for counts in sums.bins]
+            # The metrics of step 0 are only shown, so they need no noise.
+            is_sent = step and metrics and has_noisy_metrics(program.scheme)
+            sums = self._add_noise(params) if is_sent else Sums({}, 0)
+            sums = sums._replace(bins=bins)
         return MetricSums(step, sums.num_examples, sums.totals, sums.bins)
+
+    def _add_noise(self, params: Any) -> Sums:
+        """Returns the metrics' sums with noise, or none if the budget is used up."""
+        batches, data = self._batches, self._study.session.data
+        privacy, note = self._program.scheme.train.privacy, self._progress.note
+        assert privacy and isinstance(batches, PrivateBatches)
+        assert isinstance(data, SiteDataset)
+        if not (num_evaluations := batches.charge_evaluation()):
+            note(
+                as_warning("these metrics stay here: repeats have used up their noise")
+            )
+            return Sums({}, 0)
+        chunks = measure_rows(self._program, params, *self._read_held_out())
+        units = measure_units(self._program.task, chunks, data.datasets[self._site])
+        # A few large losses are normal. If many are cut, the mean is misleading.
+        share = np.mean([unit["loss"] > privacy.max_loss for unit in units])
+        if share > MAX_CUT_SHARE:
+            warning = as_warning(
+                f"{share:.0%} of the held-out losses exceed `max_loss`, so the loss "
+                "that this site sends is too low"
+            )
+            note(warning)
+        return add_noise(units, privacy, num_evaluations)

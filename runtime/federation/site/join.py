@@ -20,7 +20,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.roles import warm_up_island
 from diamond.runtime.actors.rounds.member import RoundMember
@@ -284,9 +284,8 @@ class ReplicaSite:
         self._models.recover(has_changed)
         saved_step = state.open_log(scheme, study.num_steps)
         batches = open_batches(study.session, state.run, policies, note, is_served=True)
-        keep = (
-            state.log.write_evaluation if keeps_evaluations(policies.values()) else None
-        )
+        keeps = keeps_evaluations(policies.values()) or has_noisy_metrics(scheme)
+        keep = state.log.write_evaluation if keeps else None
         self._duties = SiteDuties(
             study, site, self._models, state.progress, batches, keep
         )

@@ -188,6 +188,7 @@ def write_hugging_face(
     directory: Path,
     base_json: bytes | None = None,
     files: Mapping[str, bytes] | None = None,
+    notes: Mapping[str, str] | None = None,
 ) -> None:
     """Writes `model.safetensors` and `config.json` for `transformers` to load.
 
@@ -198,6 +199,7 @@ def write_hugging_face(
         base_json: For a fine-tuned model, the base model's `config.json`, whose other
             settings are preserved.
         files: Further files to write, such as the tokenizer's, by name.
+        notes: Further entries for the metadata of the weights.
 
     Raises:
         ValueError: If `transformers` has no matching architecture, or `base_json`
@@ -218,7 +220,7 @@ def write_hugging_face(
     for key in dtype_keys or ["dtype"]:
         config[key] = str(tensors["embed"].dtype)
     files = {CONFIG: format_json(config), **(files or {})}
-    write_files(directory, SINGLE_FILE, hf_tensors, files)
+    write_files(directory, SINGLE_FILE, hf_tensors, files, notes)
 
 
 def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]:
@@ -245,13 +247,17 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
 
 
 def write_files(
-    directory: Path, weights: str, tensors: Tensors, files: Mapping[str, bytes]
+    directory: Path,
+    weights: str,
+    tensors: Tensors,
+    files: Mapping[str, bytes],
+    notes: Mapping[str, str] | None = None,
 ) -> None:
     """Writes the weights and other files, replacing links instead of following them."""
     checksums = {name: zlib.crc32(contents) for name, contents in files.items()}
     directory.mkdir(parents=True, exist_ok=True)
     # The weights come first, because they mark the directory as an export.
-    metadata = METADATA | {FILES_KEY: json.dumps(checksums)}
+    metadata = METADATA | {FILES_KEY: json.dumps(checksums), **(notes or {})}
     write_tensors(directory / weights, tensors, metadata)
     for name, contents in files.items():
         path = directory / name
@@ -289,7 +295,13 @@ def parse_json_without_code(data: bytes) -> dict[str, Any]:
     }
 
 
-def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) -> None:
+def write_adapter(
+    scheme: Scheme,
+    tensors: Tensors,
+    directory: Path,
+    base: Any,
+    notes: Mapping[str, str] | None = None,
+) -> None:
     """Writes a transformer's LoRA adapters in the format of the `peft` library.
 
     Args:
@@ -297,6 +309,7 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) 
         tensors: All parameters by Diamond name, including the adapters.
         directory: Output directory, created if necessary.
         base: The absolute path of the base model, if the run has recorded it.
+        notes: Further entries for the metadata of the weights.
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None
@@ -330,4 +343,4 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) 
         "inference_mode": True,
     }
     files = {ADAPTER_CONFIG: format_json(config)}
-    write_files(directory, ADAPTER_FILE, hf_tensors, files)
+    write_files(directory, ADAPTER_FILE, hf_tensors, files, notes)

@@ -6,7 +6,8 @@
 2. `cohort.py` chooses the rows that meet the scheme's conditions, which `conditions.py`
    tests.
 3. `stats.py` holds some rows out and computes the columns' statistics. `folds.py`
-   merges values of categories, and `levels.py` orders them.
+   merges values of categories, `known.py` puts those that the scheme states in their
+   place, and `levels.py` orders them.
 4. `examples.py` encodes each block. It uses `inputs.py` for the inputs,
    `text_column.py` for free text, and `roles.py` for events, offsets and clusters.
 5. `stream.py` reads a table that is too large for memory on demand, in the shuffled

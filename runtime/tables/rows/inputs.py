@@ -31,6 +31,7 @@ from diamond.runtime.tables.files.cells import (
 from diamond.runtime.tables.files.columns import Floats, hash_values, read_strings
 from diamond.runtime.tables.files.source import HIVE_NULL, RowBlock
 from diamond.runtime.tables.rows.folds import fold_column
+from diamond.runtime.tables.rows.known import find_known, list_bounds, respell_column
 from diamond.runtime.tables.rows.layout import read_features
 from diamond.runtime.tables.rows.text_column import TextColumn
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
@@ -116,6 +117,8 @@ class InputEncoder(NamedTuple):
             return self.text.read(block)
         if not is_finite:
             self._fill_missing(block, numbers)
+        if self.config.known:
+            np.clip(numbers, *list_bounds(self.config, self.layout), out=numbers)
         if self.config.scale == "standard":
             # A constant column has a standard deviation of 0, so it is not divided.
             stddevs = self.stats.stddevs
@@ -129,6 +132,7 @@ class InputEncoder(NamedTuple):
         for name, values in vocabularies:
             column = read_strings((read_names or block.read_column)(name))
             column = fold_column(self.config, name, column)
+            column = respell_column(self.config, name, column)
             is_required = self.config.missing == "refuse" and name not in self.unfitted
             if column.null_count and is_required:
                 row = pc.index(column.is_null(), True).as_py()
@@ -149,8 +153,8 @@ class InputEncoder(NamedTuple):
     def _list_limits(self) -> NDArray[np.float64]:
         """Returns each numeric feature's minimum and maximum, as `[features, 2]`.
 
-        They are the bounds of the scheme's conditions on rows (`where`). The setting
-        `scale = limits` maps that range to [-1, 1].
+        They are the bounds that the scheme states in `known`, or else those of its
+        conditions on rows (`where`). `scale = limits` maps that range to [-1, 1].
         """
         ranges = {
             fold_name(each.column): (each.minimum, each.maximum)
@@ -159,6 +163,8 @@ class InputEncoder(NamedTuple):
         }
         limits = []
         for name, width in zip(self.layout.numbers, self.layout.widths, strict=True):
+            if known := find_known(self.config, name, Within):
+                ranges[fold_name(name)] = known.minimum, known.maximum
             match ranges.get(fold_name(name)):
                 case (int() | float() as low, int() | float() as high) if low < high:
                     limits += [(low, high)] * max(width, 1)
@@ -166,7 +172,7 @@ class InputEncoder(NamedTuple):
                     raise DataError(
                         f"`scale = limits` needs a range of numbers for the column "
                         f"`{name}`: add `within(column = ..., minimum = ..., maximum = "
-                        "...)` to `where`, or leave the column out of `inputs`"
+                        "...)` to `known` or `where`, or leave it out of `inputs`"
                     )
         return np.array(limits, float).reshape(-1, 2)
 
@@ -317,6 +323,7 @@ def read_new_rows(
             )
         column = pc.take(pa.array(names, pa.string()), pc.index_in(column, texts))
         column = fold_column(encoder.config, name, column)
+        column = respell_column(encoder.config, name, column)
         if encoder.is_hashed:
             return column
         is_known = pc.is_in(

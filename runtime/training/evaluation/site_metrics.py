@@ -8,7 +8,7 @@ each process evaluates its own sites, and only sums of metrics leave the process
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,7 +29,7 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Evaluation, as_misfit
 from diamond.runtime.training.evaluation.binned_auroc import BinnedAuroc, report_auroc
-from diamond.runtime.training.metrics import Metrics
+from diamond.runtime.training.metrics import NOISE, Metrics
 
 
 class Sums(NamedTuple):
@@ -142,26 +142,34 @@ def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
     )
 
 
-def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn:
-    """Returns a function that sums the per-example metrics over some rows."""
+def measure_rows(
+    program: Program, params: Any, examples: Batch, rows: Integers
+) -> Iterator[dict[str, Any]]:
+    """Yields the per-example metrics of some rows, for one chunk of them at a time."""
     measure = program.executables.measure_locally
     regime = find_regime(program.scheme.model)
     batch_size = count_site_rows(program.plan, program.task)
     if regime.step_reads_all_rows:
         batch_size = ROWS_WITHOUT_BATCH
     device = program.mesh.local_devices[0] if regime.is_on_host else None
+    # NumPy parameters would travel to the device again for every microbatch.
+    if program.plan.offload != "parameters":
+        params = jax.device_put(params, device)
+    for start in range(0, len(rows), batch_size):
+        chunk = rows[start : start + batch_size]
+        batch = {name: array[chunk] for name, array in examples.items()}
+        with jax.default_device(device):
+            measured = jax.device_get(measure(params, batch))
+        yield measured
+
+
+def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn:
+    """Returns a function that sums the per-example metrics over some rows."""
 
     def sum_metrics(params: Any, examples: Batch, rows: Integers) -> Sums:
         totals: Metrics = defaultdict(float)
         logits = []
-        # NumPy parameters would travel to the device again for every microbatch.
-        if program.plan.offload != "parameters":
-            params = jax.device_put(params, device)
-        for start in range(0, len(rows), batch_size):
-            chunk = rows[start : start + batch_size]
-            batch = {name: array[chunk] for name, array in examples.items()}
-            with jax.default_device(device):
-                measured = jax.device_get(measure(params, batch))
+        for measured in measure_rows(program, params, examples, rows):
             logits.append(measured.pop(PREDICTED, None))
             for name, values in measured.items():
                 totals[name] += float(values.sum(dtype=np.float64))
@@ -182,6 +190,8 @@ def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
         if not count:
             return {}
         means = task.report({name: x / count for name, x in totals.items()})
+        for name in (name for name in totals if name.endswith(NOISE)):
+            means[name] = math.sqrt(totals[name]) / count
         # Scores that are not finite would all fall into one bin, and give an area of
         # 0.5 as if the model guessed. So no area is reported if any total is not
         # finite.

@@ -19,7 +19,7 @@ from diamond.runtime.actors.rounds.protocol import (
 )
 from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.federation.masks.keys import Masker, name_roster
+from diamond.runtime.federation.masks.keys import Masker
 from diamond.runtime.federation.masks.numbers import decode_numbers
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.masks.tags import CHUNK
@@ -33,6 +33,7 @@ from diamond.runtime.federation.protocol import (
     Summary,
 )
 from diamond.runtime.policy.enforcement import check_enforceable
+from diamond.runtime.storage.masks import name_roster
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import moments
 from tests.helpers.wire import deliver as deliver_to_site

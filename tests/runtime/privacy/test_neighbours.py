@@ -46,8 +46,9 @@ EXCEPTIONS = {
     r"site\.json/result/steps_per_second": "how long",
     r"sent/\d/\d+/mark": "whether the data has changed",
 }
-# Names that are drawn anew in each run, whatever the data, and digests of them.
-RANDOM = r"site\.json/(run|salt)|meta/history|sites/.*|run\.lock"
+# Names that are drawn anew in each run, whatever the data, digests of them, and the
+# day.
+RANDOM = r"runs/name/date|site\.json/(run|salt)|meta/history|sites/.*|run\.lock"
 # These restate the messages, which are compared themselves, in the order of arrival.
 RESTATED = r"events\.jsonl/.*|audit\.jsonl/\d+/(?!text|names).*|site\.json/bytes"
 UNDER_THE_NOISE = re.compile(r"(.*/)?weights/.*|sent/.*/arrays/\d+")
@@ -83,6 +84,24 @@ def write_table(folder, is_changed):
     return (
         'table { files = "FOLDER/*.csv"; target = ill; categories = [ward]; '
         f"scale = limits; where = [{', '.join(itertools.islice(ranges, 2))}]"
+    )
+
+
+def write_persons(folder, is_changed):
+    """Each person has three rows. The last one may have values that nobody else has."""
+    columns = list_columns(is_changed)
+    if is_changed:
+        columns["ward"][-1], columns["age"][-1] = "rare", 999
+    rows = [
+        ",".join(map(str, x))
+        for x in zip(range(NUM_ROWS), *columns.values(), strict=True)
+    ]
+    lines = [",".join(["patient", *columns]), *rows * 3]
+    (folder / "visits.csv").write_text("\n".join(lines) + "\n")
+    return (
+        'table { files = "FOLDER/*.csv"; target = ill; categories = [ward]; '
+        "group = patient; known = [within(column = age, minimum = 0, maximum = 250), "
+        "among(column = ward, values = [w0, w1]), among(column = ill, values = [0, 1])]"
     )
 
 
@@ -142,6 +161,7 @@ def write_conversations(folder, is_changed):
 
 WRITERS = {
     "table": write_table,
+    "persons": write_persons,
     "parquet": write_parquet,
     "archive": write_archive,
     "large_arrays": write_large_arrays,
