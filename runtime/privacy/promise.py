@@ -105,7 +105,7 @@ def make_promise(
         "each row's place, and so any value by which rows are sorted, held out or "
         "dealt to sites, such as an image's class",
         "the exact held-out metrics, which `run` and each site show; those that a site "
-        "sends to a coordinator have noise, and keep the promise for the held-out ones"
+        "sends to a coordinator have noise, which protects the held-out examples alike"
         if has_noisy_metrics(scheme)
         else "the held-out examples: their metrics have no noise"
         + ", and stay at the site" * is_kept,

@@ -47,6 +47,10 @@ _NOISY = (
     "the standard deviation of that noise, and not the error from the choice of "
     "held-out examples. Each example's loss is cut at the scheme's `max_loss`."
 )
+_NO_METRICS = (
+    "No site has sent held-out metrics. A site whose policy has an `epsilon` sends "
+    "them only with `metrics = noisy`."
+)
 
 
 def report_run(run_dir: Path) -> Report:
@@ -86,9 +90,7 @@ def report_run(run_dir: Path) -> Report:
             warnings.append(f"{text}. Counts of rows may be those from before.")
     sections += _describe_training(run_dir, status)
     sections += _describe_bytes(run_dir, status, bool(served.scheme))
-    if status.privacy:
-        text = "\n".join(format_promise(status.privacy))
-        sections.append(Section(TITLE.capitalize(), text=text))
+    sections += _describe_promise(status, bool(served.scheme))
     sections += _describe_sites(run_dir, served.gathered.get(ROSTER))
     if lines := meta.get(DISCLOSURES):
         note = "As planned before the first step. Names are those of all sites."
@@ -105,6 +107,19 @@ def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
         yield Section("Versions that ran", notes=[listing])
 
 
+def _describe_promise(status: RunStatus, is_coordinator: bool) -> Iterator[Section]:
+    """Yields the sections with a private run's guarantee, and with its exceptions."""
+    if not status.privacy:
+        return
+    lines, count = format_promise(status.privacy), len(status.privacy["outside"])
+    *guarantee, _ = lines[: len(lines) - count]
+    notes = [f"The promise is {guarantee[0]}. It {'; '.join(guarantee[1:])}."]
+    if is_coordinator and not status.evaluation:
+        notes.append(_NO_METRICS)
+    yield Section(TITLE.capitalize(), notes=notes)
+    yield Section("What is outside the promise", notes=lines[len(lines) - count :])
+
+
 def _describe_sites(run_dir: Path, offers: list[Any] | None) -> Iterator[Section]:
     """Yields the sections with the sites' names, and with the code of their masks.
 
@@ -115,11 +130,10 @@ def _describe_sites(run_dir: Path, offers: list[Any] | None) -> Iterator[Section
         yield Section("Sites", format_records(rows))
     if code := name_roster(offers) if offers else read_masks(run_dir).roster:
         note = (
-            "The coordinator saw only totals over all sites. The sites' keys have the "
-            f"code {code}. If each site's own report has the same code, no key was "
-            "replaced and no site invented."
+            "The coordinator saw only totals over all sites. If each site's own report "
+            "has this code of the sites' keys, none was replaced and no site invented."
         )
-        yield Section("Masked sums", notes=[note])
+        yield Section("Masked sums", notes=[note], text=code)
 
 
 def _read_last(run_dir: Path, key: str) -> Record:
@@ -130,7 +144,7 @@ def _read_last(run_dir: Path, key: str) -> Record:
 def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
     """Yields the sections on the training's curves and the latest held-out metrics.
 
-    A curve is left out if it has a single step, or only zeros.
+    A curve is left out if it has a single step, or never changes.
     """
     summary = {"state": status.state, "steps": status.step, "loss": status.loss}
     summary["members_lost"] = sum(x.times_lost for x in status.members) or None
@@ -144,7 +158,8 @@ def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
         with contextlib.suppress(SetupError):
             curve = read_curve(run_dir, metric)
             points = curve.points
-            if len({x.step for x in points}) > 1 and any(x.value for x in points):
+            steps, values = {x.step for x in points}, {x.value for x in points}
+            if len(steps) > 1 and len(values) > 1:
                 plot_curves([curve], path, None, metric)
 
     yield Section("Training", format_records([summary]), draw=partial(plot, "loss"))

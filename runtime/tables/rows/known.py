@@ -121,7 +121,7 @@ def _list_outliers(
     low, high = list_bounds(config, layout).astype(blocks[0].file.dtype)
     features = (read_features(block, layout) for block in blocks)
     counts: Any = sum(((x < low) | (x > high)).sum(axis=0) for x in features)
-    by_name = {layout.find_column(i): int(counts[i]) for i in np.flatnonzero(counts)}
+    by_name = {layout.find_column(i): int(n) for i, n in enumerate(counts) if n}
     return [
         f"`{name}` is beyond its `known` range in {format_count(count, 'row')}, where "
         "the nearest end takes its place: check its unit"

@@ -26,6 +26,7 @@ from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.privacy.budget import choose_served_checkpoint
 from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.privacy.sampling import PrivateBatches
+from diamond.runtime.reports.run import report_run
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
 
@@ -126,6 +127,9 @@ def test_only_noisy_updates_leave_a_site(tmp_path, monkeypatch, centralization):
     site, coordinator = read_status(study.site_dir(0)), read_status(study.run_dir)
     assert site.privacy["used"] == 16 and "accuracy" in site.evaluation
     assert coordinator.privacy["epsilon"] == 3 and not coordinator.evaluation
+    assert "No site has sent held-out metrics" in str(
+        report_run(study.run_dir).sections
+    )
     logged = (study.run_dir / "metrics.jsonl").read_text().splitlines()
     assert {json.loads(line).get("loss") for line in logged} == {None}
 
