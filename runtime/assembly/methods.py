@@ -79,7 +79,7 @@ def choose_default_checkpoint(session: Session, has_policy: bool) -> int | None:
     # cover only the checkpoints that the scheme declares.
     if find_inter_site_axis(scheme) and any(session.peers.all_gather(has_policy)):
         return None
-    from diamond.runtime.privacy.budget import choose_checkpoint
+    from diamond.runtime.privacy.spare_steps import choose_checkpoint
 
     return choose_checkpoint(scheme.train.steps)
 

@@ -11,7 +11,8 @@ noise was calibrated for. A run passes through it in this order:
 3. `budget.py` books the run's epsilon and delta in the files of `ledger.py`, together
    with the words of `promise.py`, which tell the user what is protected.
    `units.py` checks that the data's examples are the units of that promise.
-4. `accounting.py` finds how much noise keeps that promise over all steps.
+4. `accounting.py` finds how much noise keeps that promise over all steps, including the
+   spare ones of `spare_steps.py`.
 5. For each step, `budget.py` counts one more sample, and `sampling.py` draws it.
 
 A site may also send its held-out metrics with noise, which `metrics.py` adds.

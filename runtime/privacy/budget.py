@@ -12,7 +12,6 @@ the rows, for some of the devices of one process. Each part has a count of its o
 
 import contextlib
 import datetime
-import math
 import os
 import secrets
 import threading
@@ -24,12 +23,10 @@ from typing import Any
 
 from diamond.dsl.legality.policy import check_window
 from diamond.dsl.legality.privacy import check_person
-from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_may_differ
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
-from diamond.runtime.data.prefetch import DEFAULT_DEPTH
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, SetupError
@@ -47,88 +44,20 @@ from diamond.runtime.privacy.promise import (
     write_promise,
 )
 from diamond.runtime.privacy.sampling import PrivateBatches, Sampling
+from diamond.runtime.privacy.spare_steps import (
+    advise_on_crashes,
+    count_allowed_steps,
+    count_reserved,
+)
 from diamond.runtime.privacy.units import check_units, name_unit
 from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.system.notes import as_warning
 
-# A run has spare steps beyond its length, for those that a crash or a rollback repeats.
-# They are this share of its length, and at least `MIN_SPARE`. Calibrating for 5 % more
-# steps takes about 2 % more noise.
-SPARE_SHARE, MIN_SPARE = 0.05, 5
-# To avoid a write at every step, each write to the ledgers *reserves* this share of all
-# draws, by counting them in advance. If the process is killed, the reserved draws that
-# it has not made stay counted, and so use up spare steps.
-STEPS_PER_WRITE = 1 / 1000
 # The ledgers store `Sampling.max_sample` under this name.
 _MAX_SAMPLE = "padded rows of a part"
 # The noise depends on these fields of a booking, so a resumed run must keep them.
 _FIXED = "unit", "epsilon", "delta", "steps", "evaluations"
 _ANEW = "train in a new directory, whose epsilon adds to this run's"
-
-
-def count_allowed_steps(steps: int) -> int:
-    """Returns the steps to calibrate the noise for.
-
-    Example:
-        >>> count_allowed_steps(360), count_allowed_steps(20)
-        (378, 25)
-    """
-    return steps + max(math.ceil(SPARE_SHARE * steps), MIN_SPARE)
-
-
-def choose_checkpoint(steps: int) -> int | None:
-    """Returns the most steps between checkpoints with which a run survives any crash.
-
-    The result is None for a run so short that its spare steps let it start anew. A run
-    of up to 100 steps must save after each, and a longer one saves at most 60 times.
-    That takes time, but a budget that is used up cannot be had again. This holds for a
-    run without a coordinator.
-
-    Example:
-        >>> [choose_checkpoint(steps) for steps in (5, 100, 200, 4000)]
-        [None, 1, 6, 192]
-    """
-    allowed = count_allowed_steps(steps)
-    spare = allowed - steps
-    interval = spare - DEFAULT_DEPTH - (_count_reserved(allowed) - 1)
-    return interval if steps > spare else None
-
-
-def choose_served_checkpoint(scheme: Scheme) -> int | None:
-    """Returns the steps after which a served private run without `checkpoint` saves.
-
-    Its sites save at the next end of a round, which is still early enough to survive
-    any crash. The result is None for other runs, for those that can start anew, and if
-    a crash may cost more than the spare steps even though every round is saved.
-    """
-    train = scheme.train
-    if train.privacy is None or train.checkpoint is not None:
-        return None
-    allowed = count_allowed_steps(train.steps)
-    spare = allowed - train.steps
-    period, ahead = _find_crash_lengths(scheme, is_served=True)
-    num_rounds = (spare - ahead - (_count_reserved(allowed) - 1)) // period
-    if num_rounds < 1 or train.steps <= spare:
-        return None
-    # Rounds may differ in length, and the last one may begin just below this count.
-    return (num_rounds - 1) * period + 1
-
-
-def _find_crash_lengths(scheme: Scheme, is_served: bool) -> tuple[int, int]:
-    """Returns the most steps between chances to save, and the draws made in advance.
-
-    A crash wastes the most draws just before a checkpoint is complete: those of all
-    steps since the previous checkpoint, and those made in advance. Without a
-    coordinator, the latter are the batches that are read ahead. A site with a
-    coordinator saves only between rounds, and by then has begun the next round. They
-    are then a round's steps, plus the steps of any `delay` before an exchange is
-    applied.
-    """
-    if not is_served:
-        return 1, DEFAULT_DEPTH
-    outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]
-    period = max(x.period or 1 for x in outer)
-    return period, period + max(getattr(x.consistency.term, "delay", 0) for x in outer)
 
 
 def check_budgets(
@@ -194,7 +123,7 @@ class Budget:
         # Two threads may draw, since a site reads ahead while it waits for the others.
         with self._lock:
             if lacking := [part for part in parts if not self._reserved[part]]:
-                count = _count_reserved(self._booking.steps)
+                count = count_reserved(self._booking.steps)
                 for path, policy in self._ledgers.items():
                     count = self._reserve(path, policy, lacking, count)
                 self._reserved.update(dict.fromkeys(lacking, count))
@@ -266,11 +195,6 @@ class Budget:
             booked.sampling |= wanted.sampling
             booked.drawn |= {part: n + count for part, n in drawn.items()}
         return count
-
-
-def _count_reserved(allowed_steps: int) -> int:
-    """Returns the number of draws that one write to the ledgers reserves."""
-    return math.ceil(allowed_steps * STEPS_PER_WRITE)
 
 
 def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
@@ -422,7 +346,7 @@ def open_batches(
     # policy's epsilon is spent, when asked whether to take part.
     if not is_served:
         _describe_spending(name, wanted, policies, note)
-    if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
+    if advice := advise_on_crashes(scheme, wanted, saved_step, is_served):
         note(advice)
     # The run's own ledger is charged last, so that it counts no draw that a policy's
     # ledger refuses. A policy inside the scheme uses that same file, perhaps by another
@@ -490,31 +414,3 @@ def _describe_spending(
                 f"{policy.epsilon:g}, and others have spent {spent:g}, as "
                 f"{locate_budget(path)} records"
             )
-
-
-def _advise_on_crashes(
-    scheme: Scheme, booking: Booking, saved_step: int, is_served: bool
-) -> str | None:
-    """Returns advice if too few steps are spare to finish, or to survive a crash."""
-    steps = scheme.train.steps
-    last_step = saved_step + booking.steps - booking.num_drawn
-    if (spare := last_step - steps) < 0:
-        return as_warning(
-            f"repeated steps have used so much of the budget that the run "
-            f"stops at step {last_step:,}: to end there in order, set `steps` to it"
-        )
-    period, ahead = _find_crash_lengths(scheme, is_served)
-    reserved = _count_reserved(booking.steps) - 1
-    default = choose_served_checkpoint(scheme) if is_served else None
-    interval = (
-        math.ceil((scheme.train.checkpoint or default or steps) / period) * period
-    )
-    if min(interval + ahead, steps - saved_step) + reserved <= spare:
-        return None
-    safe = (spare - ahead - reserved) // period * period
-    advice = f"to survive one, set `checkpoint` to at most {safe}"
-    return as_warning(
-        f"{spare:,} steps are spare, and a crash uses up those since the last "
-        f"checkpoint and up to {ahead + reserved:,} more: "
-        f"{advice if safe > 0 else 'after one, the run may have to end early'}"
-    )

@@ -15,12 +15,12 @@ import jax
 from diamond.dsl.vocabulary.queries.roles import find_person_column
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.privacy.budget import (
-    count_allowed_steps,
     describe_noise,
     warn_of_delta,
 )
 from diamond.runtime.privacy.promise import TITLE, format_promise, make_promise
 from diamond.runtime.privacy.sampling import Sampling, plan_sampling
+from diamond.runtime.privacy.spare_steps import count_allowed_steps
 from diamond.runtime.training.engine import Backend, Wrapper
 from diamond.runtime.training.session import Method, Session
 

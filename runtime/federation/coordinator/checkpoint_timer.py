@@ -7,7 +7,7 @@ a served run then saves by the clock.
 import math
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.privacy.budget import choose_served_checkpoint
+from diamond.runtime.privacy.spare_steps import choose_served_checkpoint
 
 # The sites train for at least this long between two timed checkpoints.
 SAVE_SECONDS = 60.0

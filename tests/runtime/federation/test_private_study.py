@@ -23,9 +23,9 @@ from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.rehearsal import rehearse_site
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.privacy.budget import choose_served_checkpoint
 from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.privacy.sampling import PrivateBatches
+from diamond.runtime.privacy.spare_steps import choose_served_checkpoint
 from diamond.runtime.reports.run import report_run
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
