@@ -17,6 +17,7 @@ from diamond.compiler.step.batch_tree import Template
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
+from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
@@ -27,6 +28,7 @@ from diamond.runtime.data.old_formats import CURRENT, FORMAT_2_MARKER, Rules, fi
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.python.user_datasets import UserDataset, flatten_dataset
 from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.doubts import DOUBTS, GAPS
 from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.data.sites.summaries import gather_site_metadata
 from diamond.runtime.failures import (
@@ -96,11 +98,18 @@ def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any
     """Returns what `inputs.json` keeps of the data.
 
     That is how examples are prepared for the model, how many rows were left out or
-    used, and a marker if the table was read by the rules of an earlier release.
+    used, the doubts about a table, and a marker if it was read by the rules of an
+    earlier release.
     """
     inputs = dict(data.fingerprint.preprocessing)
     if flow := data.fingerprint.flow:
         inputs[FLOW] = flow
+    if isinstance(scheme.data, Table):
+        from diamond.runtime.tables.sites.comparison import list_doubts
+
+        gaps = [[site, x] for site, kind, x in data.fingerprint.doubts if kind == GAPS]
+        found = {DOUBTS: list_doubts(scheme.data, data.fingerprint), GAPS: gaps}
+        inputs |= {key: entries for key, entries in found.items() if entries}
     return (
         FORMAT_2_MARKER | inputs if rules.narrow(scheme.data).lacks_cohorts else inputs
     )

@@ -111,6 +111,10 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
     from diamond.runtime.tables.sites import comparison
 
     grave, _ = comparison.compare_sites(scans, session.scheme.data, note)
+    for line in comparison.compare_flows(
+        session.data.fingerprint.flow, session.scheme.data
+    ):
+        note(as_warning(line))
     if grave:
         text = "\n".join([*comparison.format_differences(grave), comparison.WAY_OUT])
         if not session.peers.run_on_first(run.list_saved_steps):

@@ -164,6 +164,8 @@ class Fingerprint:
         merged: Under differential privacy, the digests of the single local files, for
             which `digests` has one combined entry. Neither these nor the checksums of
             `files` may then be stored or sent. See `privacy/fingerprints.py`.
+        doubts: The site, the kind and the column of each warning about a table that can
+            change a figure. See `sites/doubts.py`.
     """
 
     digests: Mapping[str, str]
@@ -174,6 +176,7 @@ class Fingerprint:
     flow: Sequence[Mapping[str, int | None]] = ()
     scans: Mapping[int, Any] = field(default_factory=dict)
     merged: Mapping[str, str] = field(default_factory=dict)
+    doubts: Sequence[tuple[int | None, str, str]] = ()
 
     def __call__(self) -> str:
         """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""

@@ -56,7 +56,7 @@ class Record:
         num_restarts: How often the run has started anew from step 0, with new
             descriptions of the sites' data.
         doubts: The warnings about columns that differ between sites, from the latest
-            comparison of all sites' tables.
+            comparison of all sites' tables, followed by the sites' own doubts.
         hosts: The number of sites, if each is one stage of a replica of a pipeline, as
             `--hosts` has asked for. It is None in all other runs.
     """
@@ -89,6 +89,7 @@ class Record:
         """Forgets the sites' descriptions, and all that was trained with them."""
         self.gathered, self.scans, self.marks = {}, {}, {}
         self.saved, self.left_out, self.result = [], [], None
+        self.doubts = []
         self.num_restarts += 1
 
     def add_change(self, site: int, what: str) -> None:

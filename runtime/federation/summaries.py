@@ -39,7 +39,12 @@ from diamond.runtime.data.sites.dataset import (
     count_examples,
     read_classes,
 )
-from diamond.runtime.data.sites.summaries import SiteSummary, combine, combine_flows
+from diamond.runtime.data.sites.summaries import (
+    SiteSummary,
+    combine,
+    combine_doubts,
+    combine_flows,
+)
 from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
 from diamond.runtime.tasks.built_in import count_categories
 
@@ -132,7 +137,8 @@ def complete(
     sites, _ = flatten_dataset(data, scheme.train.precision)
     assert isinstance(sites, SiteDataset)
     counts, classes = combine(summaries)
-    fingerprint = dataclasses.replace(sites.fingerprint, flow=combine_flows(summaries))
+    flow, doubts = combine_flows(summaries), combine_doubts(summaries)
+    fingerprint = dataclasses.replace(sites.fingerprint, flow=flow, doubts=doubts)
     sites = dataclasses.replace(
         sites, counts=tuple(counts), num_classes=classes, fingerprint=fingerprint
     )
@@ -162,7 +168,9 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
         }
 
     columns = {key: x for key, x in first.items() if key in (COLUMNS, "hashed")}
-    fingerprint = Fingerprint({}, preprocessing=columns, flow=flow)
+    fingerprint = Fingerprint(
+        {}, preprocessing=columns, flow=flow, doubts=combine_doubts(summaries)
+    )
     template = _restore_template(first["template"])
     if template is not None and len(counts) == 1:
         held_out = make_batch(0, slice(counts[0].num_held_out))

@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary.sums import (
     learns_by_sums,
 )
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.data.sites.doubts import GAPS, read_doubts, read_gaps
 from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import (
     DataError,
@@ -160,7 +161,14 @@ def read_findings(run: TrainedRun) -> Findings:
     params, flow = fitted.params, read_flow(run.directory)
     tables = {MAIN_TABLE: fitted.model.tabulate(params), "flow": flow}
     tables |= fitted.model.tabulate_more(params)
-    warnings = list(_doubt_event(run.scheme, fitted.columns))
+    tables[GAPS] = read_gaps(run.directory)
+    warnings = [*read_doubts(run.directory), *_doubt_event(run.scheme, fitted.columns)]
+    group = getattr(run.scheme.data, "group", None)
+    if group and getattr(run.scheme.model, "errors", "clustered") != "clustered":
+        warnings.append(
+            f"The standard errors treat the rows of one {group!r} as independent. "
+            "`errors = clustered` allows for their correlation."
+        )
     if not run.tensors[IS_DONE]:
         warnings.append(
             f"The fit has not converged by pass {run.step:,}, so its figures are not "

@@ -37,7 +37,7 @@ from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.summaries import shares_class_counts
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
-from diamond.runtime.tables.scans import ColumnLayout, list_measured
+from diamond.runtime.tables.scans import ColumnLayout, list_extras, list_measured
 from diamond.runtime.training.session import Session
 
 MAX_LISTED_NAMES = 12
@@ -75,19 +75,29 @@ def describe_statistics(
     subject, masked = "", " (masked)" if is_masked(scheme) else ""
     if isinstance(config, Table) and "layout" in preprocessing:
         layout, stats = preprocessing["layout"], preprocessing["survey"]
-        columns = layout.names
+        measured, labelled = list_extras(layout, config)
+        columns = [
+            *dict.fromkeys([*layout.names, *labelled, *measured, config.exposure])
+        ]
+        columns = [name for name in columns if name]
         lines.append(f"the names of {_list_names(columns, 'column')}")
         if stats.counts:
             listing = _list_names(layout.numbers, "column")
             lines.append(f"the count, mean and variance of {listing}{masked}")
-        if has_private_files(scheme) and not (masked or scheme.train.privacy):
-            lines += _describe_profile(config, layout)
+        if has_private_files(scheme) and not scheme.train.privacy:
+            lines += _describe_profile(config, layout, masked)
+        lines.append(
+            "the kind and the column of each doubt about the table, without any value"
+            + ", and none about its rows" * bool(scheme.train.privacy)
+        )
         for name, values in zip(layout.categories, stats.categories, strict=True):
             lines.append(f"of {_quote(name)}, {_list_names(values, 'value')}")
         if config.weight:
             lines.append(f"the sum of {_quote(config.weight)}{masked}")
         if data.fingerprint.flow:
-            lines += _describe_cohort(config, has_events=not masked)
+            lines += _describe_cohort(
+                config, has_events=not masked, is_private=bool(scheme.train.privacy)
+            )
         subject = f"of {_quote(layout.target)}, "
         if layout.has_classes and not classes:
             lines.append(f"{subject}the classes that occur")
@@ -143,22 +153,28 @@ def _describe_description(scheme: Scheme) -> list[str]:
     return lines
 
 
-def _describe_profile(config: Table, layout: ColumnLayout) -> list[str]:
+def _describe_profile(config: Table, layout: ColumnLayout, masked: str) -> list[str]:
     """Returns lines for the statistics by which sites compare their columns."""
-    parts = []
-    if names := list_measured(layout, config.exposure):
-        parts.append(f"the rounded mean and spread of {_list_names(names, 'column')}")
-    if config.missing != "refuse":
+    parts, (measured, labelled) = [], list_extras(layout, config)
+    if names := [*list_measured(layout, config.exposure), *measured]:
+        listing = _list_names(names, "column")
+        parts.append(f"the rounded mean and spread of {listing}{masked}")
+    if labelled:
+        listing = _list_names(labelled, "column")
+        parts.append(f"the values of {listing}, but none that few rows have")
+    if config.missing != "refuse" and not masked:
         parts.append("the percentage of missing values in each column")
     return [f"to compare the sites, {part}" for part in parts]
 
 
-def _describe_cohort(config: Table, *, has_events: bool) -> list[str]:
+def _describe_cohort(config: Table, *, has_events: bool, is_private: bool) -> list[str]:
     """Returns lines for what a site tells of the rows that its filter selects."""
     events = "and of any events, " if has_events else ""
     lines = [
         f"the numbers of rows read, filtered out and incomplete, {events}"
         "but none that is below a policy's `rows`",
+        *["the columns in which incomplete rows lack a value"]
+        * (config.missing != "refuse" and not is_private),
         "the position of each named value or class, if a file declares an order",
     ]
     sought = [each.column for each in config.where if isinstance(each, Among)]

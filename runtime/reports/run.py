@@ -19,6 +19,7 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.checkpoints.manifest import read_manifest
+from diamond.runtime.data.sites.doubts import read_doubts, read_gaps
 from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.federation.protocol import ROSTER
@@ -57,7 +58,7 @@ def report_run(run_dir: Path) -> Report:
     """Reports as much as a run has stored so far, and warns of what is missing."""
     status, run = read_status(run_dir), RunDirectory(run_dir)
     served, steps = read_record(run_dir), run.list_saved_steps()
-    warnings = [f"Before the first step: {doubt}." for doubt in served.doubts]
+    warnings: list[str] = []
     sections: list[Section] = []
     if not status.state.startswith("finished"):
         warnings.append(
@@ -68,14 +69,15 @@ def report_run(run_dir: Path) -> Report:
     # of the run.
     meta = {"scheme": served.scheme, **served.meta}
     try:
+        warnings += read_doubts(run_dir, served.doubts)
         if steps:
             meta = read_manifest(run.checkpoints / format_step_name(steps[-1])).meta
         if has_table(run_dir):
             findings = read_findings(read_run(run_dir))
-            warnings += findings.warnings
+            warnings += [x for x in findings.warnings if x not in warnings]
             sections += describe_findings(findings)
         elif flow := read_flow(run_dir):
-            sections.append(describe_flow(flow))
+            sections.append(describe_flow(flow, read_gaps(run_dir)))
     except Failure as error:
         warnings.append(f"The model's results are missing: {error}")
     if type(start := meta.get(BRANCHED_AT)) is int:

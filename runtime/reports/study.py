@@ -12,6 +12,7 @@ from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
 from functools import partial
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.inference.sums import MAIN_TABLE, Findings
 from diamond.runtime.reports.pictures import Estimate, plot_forest, plot_survival
 from diamond.runtime.reports.sections import (
@@ -54,7 +55,7 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
     main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
     is_repeated = main in tables.values()
     if flow := tables.pop("flow", []):
-        yield describe_flow(flow)
+        yield describe_flow(flow, tables.pop("gaps", []))
     if description := tables.pop("description", []):
         yield _describe_cohort(description, quartiles := tables.pop("quartiles", []))
         if not all(map(_is_exact, quartiles)):
@@ -112,12 +113,12 @@ def _name_group(record: dict[str, Any]) -> dict[str, Any]:
     return {k: x for k, x in record.items() if k != "by"} | {"group": format_cell(name)}
 
 
-def describe_flow(flow: Records) -> Section:
+def describe_flow(flow: Records, gaps: Records) -> Section:
     """Returns the section on how many rows each site read, excluded and used.
 
     A *site* is one holder of data, which may withhold a count that is small enough to
     point to individuals. A total over the sites is shown only if every site's count is
-    known.
+    known. `gaps` names the columns in which each site's incomplete rows lack a value.
     """
     counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
     totals = {key: None if None in x else sum(x) for key, x in counts.items()}
@@ -125,7 +126,12 @@ def describe_flow(flow: Records) -> Section:
     table = format_records([*flow, {"site": "all", **totals}] if flow[1:] else flow)
     is_partial = any(UNKNOWN in row for row in table) or None in counts["read"]
     note = "Counts that are not shown were withheld, or are not known here."
-    return Section("Flow of rows", table, [note] if is_partial else [])
+    notes = [note] * is_partial
+    for site, rows in _group(gaps, "site").items():
+        names = join_words(format_cell(row["column"]) for row in rows)
+        subject = "The" if site is None else f"At site {site}, the"
+        notes.append(f"{subject} incomplete rows lack {names}.")
+    return Section("Flow of rows", table, notes)
 
 
 def _describe_cohort(records: Records, quartiles: Records) -> Section:

@@ -32,6 +32,13 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.persons import group_by_person
+from diamond.runtime.data.sites.doubts import (
+    GAPS,
+    KINDS_WITHOUT_ROWS,
+    MAX_DOUBTS,
+    Doubt,
+    Told,
+)
 from diamond.runtime.data.sites.flow import Flow, make_flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.hub.imported.folder import find_folder
@@ -51,7 +58,11 @@ from diamond.runtime.tables.files.source import (
 )
 from diamond.runtime.tables.rows.cohort import Cohort, choose_rows, find_unmatched
 from diamond.runtime.tables.rows.conditions import mark_values
-from diamond.runtime.tables.rows.doubts import list_name_doubts, list_row_doubts
+from diamond.runtime.tables.rows.doubts import (
+    list_event_doubts,
+    list_name_doubts,
+    list_row_doubts,
+)
 from diamond.runtime.tables.rows.examples import ExampleReader
 from diamond.runtime.tables.rows.folds import fold_stats
 from diamond.runtime.tables.rows.inputs import InputEncoder, OneHotRows
@@ -123,6 +134,7 @@ class ScannedTable(NamedTuple):
         min_rows: The smallest count, other than 0, that may be sent to other sites. The
             site's policy sets this number.
         is_withheld: Returns whether the policy forbids telling others a given count.
+        doubts: The warnings of the scan that can change a figure.
     """
 
     config: Table
@@ -137,10 +149,11 @@ class ScannedTable(NamedTuple):
     limit: int = MAX_CATEGORIES
     text: TextColumn | None = None
     cohort: Cohort = Cohort(Table(""))
-    unmatched: Mapping[int, str] = {}
+    unmatched: Mapping[int, Doubt] = {}
     declarations: Sequence[Declaration] = ()
     min_rows: int = 1
     is_withheld: Callable[[int], bool] = lambda count: False
+    doubts: Sequence[Doubt] = ()
 
     def open(self, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
@@ -221,7 +234,7 @@ class ScannedTable(NamedTuple):
                 the scheme names.
         """
         if is_whole and self.unmatched:
-            raise DataError(self.unmatched[min(self.unmatched)])
+            raise DataError(self.unmatched[min(self.unmatched)].message)
         if not self.orders_levels:
             return self.stats
         return order_levels(
@@ -272,10 +285,14 @@ class ScannedTable(NamedTuple):
         reader = ExampleReader(
             self.blocks, encoder, self.split, self.options, self.reading, self.roles
         )
+        doubts = [*self.doubts, *self.unmatched.values()]
         is_study = reader.is_exact or list_cohort_settings(self.config)
         if is_study and not self.blocks[0].file.rules.lacks_cohorts:
             flow = self._count_flow(reader.class_encoding.values)
             reader.fingerprint = replace(reader.fingerprint, flow=[flow])
+            for doubt in list_event_doubts(self.config, flow):
+                self.options.log(doubt)
+                doubts.append(doubt)
         # The log tells the user which index each class has. Learning by sums needs no
         # such line, since its results show the classes by name.
         if reader.class_encoding.values and not reader.is_exact:
@@ -286,9 +303,24 @@ class ScannedTable(NamedTuple):
             classes = reader.class_encoding.values
             if any("" in names for names in (*stats.categories, classes)):
                 old_formats.warn(log, "an empty text counts as a name")
+        # These doubts are about the values of all sites. Each site tells of those to
+        # which its own values give rise.
+        own = {doubt.key for doubt in list_name_doubts(self.stats, self.layout)}
         for doubt in list_name_doubts(stats, self.layout):
             log(doubt)
+            doubts += [doubt] * (doubt.key in own)
+        reader.fingerprint = replace(reader.fingerprint, doubts=self._tell(doubts))
         return reader
+
+    def _tell(self, doubts: Sequence[Doubt]) -> list[Told]:
+        """Returns what may leave the site of its doubts, and of its incomplete rows."""
+        keys = sorted({doubt.key for doubt in doubts})
+        keys += [(GAPS, name) for name in self.cohort.gaps]
+        # The dates of a follow-up may have names that only this site knows.
+        keys = [key for key in keys if key[1] not in (self.config.follow_up or ())]
+        if self.options.is_private:
+            keys = [key for key in keys if key[0] in KINDS_WITHOUT_ROWS]
+        return [(None, *key) for key in keys[:MAX_DOUBTS]]
 
     @property
     def has_probabilities(self) -> bool:
@@ -317,6 +349,18 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
+    doubts: list[Doubt] = []
+
+    def log(note: str) -> None:
+        doubts.extend([note] if isinstance(note, Doubt) else [])
+        options.log(note)
+
+    table = _scan(config, replace(options, log=log))
+    return table._replace(options=options, doubts=doubts)
+
+
+def _scan(config: Table, options: ReadOptions) -> ScannedTable:
+    """Does the work of `scan_table`, which collects the doubts that this logs."""
     root, model, loss, log = options.root, options.model, options.loss, options.log
     config = options.rules.unset_empty_inputs(config, model)
     entry = find_model_entry(model)

@@ -18,6 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import escape_text
+from diamond.dsl.vocabulary.cohort import Among, Within
+from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.source import ScanFormat
 from diamond.runtime.storage.untrusted_json import check_count, check_type
@@ -135,17 +137,40 @@ class Profile(NamedTuple):
     scales: Mapping[str, Sequence[float]] = {}
 
 
+class Extras(NamedTuple):
+    """The profile of the columns besides the inputs and the target, such as the event.
+
+    These fields are not part of `Profile`, because a coordinator takes any change in a
+    part of a stored scan for a change of the site's data.
+
+    Attributes:
+        gaps: As in `Profile`.
+        scales: As in `Profile`. Dates are measured in years. Under masked sums, this
+            has the names of all measured columns, without their numbers.
+        labels: The values of the event, and of each column that `among` tests, in lower
+            case. A value that few rows have is left out.
+        codes: For any column that is read as numbers but has value labels, as in Stata,
+            the label of each number that enough rows have.
+    """
+
+    gaps: Mapping[str, int | None] = {}
+    scales: Mapping[str, Sequence[float]] = {}
+    labels: Mapping[str, Sequence[str]] = {}
+    codes: Mapping[str, Mapping[str, str]] = {}
+
+
 class Scan(NamedTuple):
     """All that a site tells others of its table.
 
-    A scan that an earlier release has stored may lack `remarks` and `profile`, which
-    are then empty.
+    A scan that an earlier release has stored may lack the parts from `remarks` on,
+    which are then empty.
     """
 
     layout: ColumnLayout
     stats: TableStats
     remarks: Remarks = Remarks()
     profile: Profile = Profile()
+    extras: Extras = Extras()
 
 
 def to_scan(value: Any) -> Scan:
@@ -170,6 +195,22 @@ def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
     return [*(name for name, width in widths if not width), *filter(None, roles)]
 
 
+def list_extras(layout: ColumnLayout, config: Table) -> tuple[list[str], list[str]]:
+    """Returns the further columns to compare by scale, and those to compare by values.
+
+    The columns of `group` and `time` are in neither list, since each site uses them
+    only to order or to group its own rows.
+    """
+    ranged = [each.column for each in config.where if isinstance(each, Within)]
+    listed = [each.column for each in config.where if isinstance(each, Among)]
+    known = {*layout.names, config.exposure}
+    measured, labelled = (
+        [name for name in dict.fromkeys(names) if name and name not in known]
+        for names in ((*ranged, config.weight, config.offset), (config.event, *listed))
+    )
+    return measured, labelled
+
+
 def check_scan(value: Any) -> None:
     """Raises a `ValueError` unless `value` is a scan that can be merged.
 
@@ -184,7 +225,10 @@ def check_scan(value: Any) -> None:
         ValueError: a list has 0 entries, not 1
     """
     try:
-        if len(_check_list(value)) == 4:
+        if len(_check_list(value)) == 5:
+            *value, extras = value
+            _check_extras(*_check_list(extras, 4))
+        if len(value) == 4:
             *value, profile = value
             _check_profile(*_check_list(profile, 2))
         if len(value) == 3:
@@ -303,6 +347,14 @@ def _check_profile(gaps: Any, scales: Any) -> None:
         mean, spread = _check_list(scale, 2)
         _check_number(mean, -MAX_VALUE, MAX_VALUE)
         _check_number(spread, 0, MAX_VALUE)
+
+
+def _check_extras(gaps: Any, scales: Any, labels: Any, codes: Any) -> None:
+    _check_profile(gaps, {k: x for k, x in check_type(dict, scales).items() if x != []})
+    pairs = (check_type(dict, each) for each in check_type(dict, codes).values())
+    for names in (*check_type(dict, labels).values(), *([*x.values()] for x in pairs)):
+        for name in _check_list(names):
+            _check_name(name)
 
 
 def _check_remarks(unmatched: Any, declarations: Any) -> None:

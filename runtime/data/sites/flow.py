@@ -8,7 +8,7 @@ site, so its policy may withhold small ones.
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.storage.files import read_regular
@@ -23,6 +23,7 @@ KEYS = "site", "read", "filtered_out", "incomplete", "held_out", "used", "events
 # counts no events. If one table is divided among the sites, some rows are left out
 # before that division. Their flow has None as its `site`.
 Flow = dict[str, int | None]
+T = TypeVar("T")
 
 
 def make_flow(
@@ -67,8 +68,17 @@ def read_flow(run_dir: Path) -> list[Flow]:
     Raises:
         DataError: If the run's file is damaged.
     """
+    return read_stored(run_dir, FLOW, lambda flow: check_flow([flow])[0])
+
+
+def read_stored(run_dir: Path, key: str, check: Callable[[Any], T]) -> list[T]:
+    """Returns a list in a run's `inputs.json`, with `check` applied to each entry.
+
+    Raises:
+        DataError: If the file is damaged.
+    """
     if not (path := run_dir / INPUTS_FILE).exists():
         return []
     with as_data_error(f"{path} cannot be read", (OSError, ValueError, TypeError)):
         inputs = parse_json(read_regular(run_dir, INPUTS_FILE, MAX_INPUTS_BYTES))
-        return check_flow(check_type(dict, inputs).get(FLOW, []))
+        return [*map(check, check_type(list, check_type(dict, inputs).get(key, [])))]

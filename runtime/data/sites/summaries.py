@@ -33,6 +33,7 @@ from diamond.runtime.data.sites.dataset import (
     count_examples,
     read_classes,
 )
+from diamond.runtime.data.sites.doubts import DOUBTS, Told, check_doubts
 from diamond.runtime.data.sites.flow import FLOW, Flow, check_flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.storage.untrusted_json import check_count, check_type
@@ -61,6 +62,8 @@ class SiteSummary(TypedDict):
     # For a table, this says how many rows each site in `counts` has read, left out and
     # used (`flow.py`).
     flow: NotRequired[list[Flow]]
+    # This has the kind and the column of each doubt about a table (`doubts.py`).
+    doubts: NotRequired[list[list[str]]]
     # These two keys are sent only between the processes of one program, which compare
     # their files.
     digests: NotRequired[dict[str, str]]
@@ -110,6 +113,8 @@ def summarize(
     )
     if flow := data.fingerprint.flow:
         summary["flow"] = [*map(dict, flow)]
+    if doubts := data.fingerprint.doubts:
+        summary["doubts"] = [[kind, column] for _, kind, column in doubts]
     return summary
 
 
@@ -125,7 +130,8 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
     try:
         if len(check_flow(check_type(dict, value).get(FLOW, []))) > num_sites + 1:
             raise ValueError("the flow of too many sites")
-        if value.keys() - {FLOW} != {*SiteSummary.__required_keys__, *keys}:
+        check_doubts(value.get(DOUBTS, []))
+        if value.keys() - {FLOW, DOUBTS} != {*SiteSummary.__required_keys__, *keys}:
             raise ValueError("the summary has other keys")
         if len(check_type(list, value["counts"])) not in (1, num_sites):
             raise ValueError("another number of sites")
@@ -181,6 +187,12 @@ def combine_flows(summaries: Sequence[SiteSummary | None]) -> list[Flow]:
     """Returns the flow of rows of each site whose summary has one."""
     told = (summary.get("flow") if summary else None for summary in summaries)
     return [flow[0] | {"site": site} for site, flow in enumerate(told) if flow]
+
+
+def combine_doubts(summaries: Sequence[SiteSummary | None]) -> list[Told]:
+    """Returns the doubts in all summaries, each with its site."""
+    told = (summary.get("doubts", []) if summary else [] for summary in summaries)
+    return [(site, kind, name) for site, own in enumerate(told) for kind, name in own]
 
 
 def combine_local_sites(
@@ -317,4 +329,5 @@ def _combine_sites(
     preprocessing = fingerprints[0].preprocessing
     flow = combine_flows(summaries)
     fingerprint = Fingerprint(digests, checksums, files, None, preprocessing, flow)
+    fingerprint = dataclasses.replace(fingerprint, doubts=combine_doubts(summaries))
     return SiteDataset(datasets, tuple(counts), num_classes, fingerprint)

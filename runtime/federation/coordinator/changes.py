@@ -54,8 +54,9 @@ def review_table(
     # trained on a conflicting table all along, so a conflict causes a warning, and the
     # site is not refused.
     is_stored = site in known and len(known[site]) < len(scan)
-    merged = {other: each for other, each in enumerate(first) if each}
-    encoded = comparison.tabulate(merged | {-1: scan})
+    # Only the first three parts of a scan decide how rows are encoded.
+    merged = {other: each[:3] for other, each in enumerate(first) if each}
+    encoded = comparison.tabulate(merged | {-1: scan[:3]})
     columns = comparison.tabulate(known | {-1: scan})
     accepted = select_columns(config.may_differ, columns)
     for name, by_site in columns.items():

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Array, Message, is_count
 from diamond.runtime.actors.rounds.witnesses import take_medians
+from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.reception import Guest, Reception
 from diamond.runtime.federation.disclosure import list_disclosures
@@ -172,7 +173,10 @@ class Handover:
         if self._reception.tokenizer:
             inputs.setdefault("tokenizer", self._reception.tokenizer)
         self._models.write_model(self._step, take_medians(models), self._step)
-        self._run.write_inputs({**inputs, **self._study.session.inputs})
+        inputs |= self._study.session.inputs
+        if doubts := self._record.doubts:
+            inputs[DOUBTS] = doubts
+        self._run.write_inputs(inputs)
         self._record.has_model = True
         self._dismiss(guest)
 

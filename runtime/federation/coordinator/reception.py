@@ -31,11 +31,13 @@ from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.assembly.sources import find_scan_format
+from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.data.sites.encodings import has_scans
 from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.coordinator import changes
+from diamond.runtime.federation.coordinator.doubts import DoubtLog
 from diamond.runtime.federation.expectations import (
     EXPECT_READY,
     Expectations,
@@ -54,11 +56,7 @@ from diamond.runtime.hub.imported.folder import Listing
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.sites import label_sites
 from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tables.sites.comparison import (
-    WAY_OUT,
-    compare_sites,
-    format_differences,
-)
+from diamond.runtime.tables.sites.comparison import WAY_OUT, format_differences
 
 _EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
 
@@ -146,6 +144,7 @@ class Reception:
         )
         self._deadlines: dict[str, float] = {}
         self._answers = dict(record.gathered)
+        self._doubts = DoubtLog(scheme, record, note)
         self.guests: dict[int, Guest] = {}
         self._lock, self._closed = threading.Lock(), deque[int](maxlen=1024)
 
@@ -190,6 +189,8 @@ class Reception:
             if guest.saved is not None:
                 return guest, reason
             self.note(f"site {self.label(site)} {reason}")
+            self._doubts.has_lost_site = True
+            self._compare_early()
             return None
         guest = self.guests[connection]
         if guest.dropped_for:
@@ -270,6 +271,7 @@ class Reception:
                     self._take_value(guest, kind, value, mark)
                 self._values[kind][guest.site], guest.awaits = value, kind
                 self._note_missing(kind)
+                self._compare_early()
             case protocol.Keys(offer):
                 guest.offer = offer
                 guest.owed.allow(totals.EXPECT_KEYS)
@@ -323,6 +325,9 @@ class Reception:
             first = self._answers[kind]
             for phrase in [*changes.review_table(config, first, record, site, value)]:
                 self._warn(guest, phrase)
+                record.doubts.append(clean_text(f"site {site} {phrase}"))
+        if change and not is_scan:
+            self._doubts.add_summaries([None] * site + [value])
         if change:
             record.add_change(site, change)
             self._warn(guest, f"{change}; the run keeps its scaling and levels")
@@ -346,6 +351,10 @@ class Reception:
         if (text := clean_text(f"site {guest.site} {phrase}")) not in guest.warnings:
             guest.warnings.append(text)
             self.note(as_warning(f"site {self.label(guest.site)} {clean_text(phrase)}"))
+
+    def _compare_early(self) -> None:
+        if protocol.SCAN in self._values and protocol.SCAN not in self._answers:
+            self._doubts.compare_early(self._values[protocol.SCAN], self.label)
 
     def _check_form(self, kind: str, value: Any) -> None:
         """Raises `ValueError` unless a value has the form of a scan or a summary."""
@@ -383,10 +392,7 @@ class Reception:
         This returns whether there was no such site. Lesser differences become warnings.
         """
         scans = self._values[protocol.SCAN]
-        grave, doubts = compare_sites(scans, self._scheme.data, self.note, self.label)
-        for line in format_differences(grave, self.label):
-            self.note(line)
-        self.record.doubts = format_differences(doubts)
+        grave, doubts = self._doubts.compare(scans, self.label)
         for guest in list(self.guests.values()):
             own = [doubt for doubt in doubts if doubt.site == guest.site]
             guest.warnings = format_differences(own)
@@ -451,20 +457,24 @@ class Reception:
                 del self._deadlines[kind]
                 return False
             self.record.scans = {str(s): values.get(s, []) for s in sites}
-            # The fourth part of a table's scan, with each column's share of missing
-            # values and its rounded mean and deviation, is needed only for the
-            # comparison above, so the other sites do not get it.
-            values = {site: scan[:3] for site, scan in values.items()}
+            # The last two parts of a table's scan, with each column's share of missing
+            # values and its rounded mean and deviation, are needed only for the
+            # comparison above, so the other sites do not get them. Under masks they
+            # have no figures, and name the columns that the sites compare themselves.
+            if not is_masked(self._scheme):
+                values = {site: scan[:3] for site, scan in values.items()}
         elif not self.record.saved:
             self.record.marks |= {str(s): "" for s in sites if s not in values}
         substitute = values[min(values)]
         # The copy that stands in for an absent site's summary omits the counts of used
-        # and excluded rows. Otherwise a report would show another site's counts as
-        # those of the absent site.
+        # and excluded rows, and the doubts. Otherwise a report would show another
+        # site's as those of the absent site.
         if kind == protocol.SUMMARY:
-            substitute = {key: x for key, x in substitute.items() if key != FLOW}
+            own = FLOW, DOUBTS
+            substitute = {key: x for key, x in substitute.items() if key not in own}
         self._answers[kind] = [values.get(s, substitute) for s in sites]
         if kind == protocol.SUMMARY:
+            self._doubts.add_summaries(self._answers[kind])
             self.record.gathered = self._answers
             self.save_record()
         return True

@@ -27,6 +27,7 @@ from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.data.sites.doubts import DOUBTS, MAX_DOUBTS
 from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, Masker, digest
@@ -152,6 +153,7 @@ class DescribingLink:
         self._link, self._masks, self._site = link, masks, masks.identity.site
         self._asked: protocol.Question = protocol.Scan(None)
         self._has_roster = False
+        self._doubts: list[list[str]] = []
 
     def send(self, message: Message) -> None:
         """Forwards a description without its statistics."""
@@ -164,6 +166,8 @@ class DescribingLink:
                 self._add_up([])
             if FLOW in value:
                 value = value | {FLOW: [x | {"events": None} for x in value[FLOW]]}
+            if doubts := self._doubts[:MAX_DOUBTS]:
+                value = value | {DOUBTS: [*value.get(DOUBTS, []), *doubts]}
         self._link.send(replace(message, value=value))
 
     def receive(self) -> Message:
@@ -217,18 +221,21 @@ class DescribingLink:
         if difference := compare_layouts(own, scans[0], 0):
             raise PolicyError(f"this site {difference}")
         sums = moments.list_sums(own, layout)
+        num_exact, rough = len(sums), moments.list_rough(scans)
+        sums += moments.list_rough_sums(own, rough)
         totals = self._add_up(sums)
         # The coordinator sees no site's moments, and so cannot notice a column in
         # another unit. Each site therefore compares its own columns with the totals.
-        unlike = dict(moments.find_unlike_columns(layout, sums, totals))
+        unlike = dict(moments.find_unlike_columns(layout, sums, totals, rough))
         accepted = select_columns(
             getattr(self._masks.scheme.data, "may_differ", ()), unlike
         )
         for name in (name for name in unlike if name not in accepted):
+            self._doubts.append(["unit", name])
             self._masks.note(
                 as_warning(clean_text(f"this site has {unlike[name]}: check its unit"))
             )
-        return moments.put_totals(scans, totals)
+        return moments.put_totals(scans, totals[:num_exact])
 
     def _add_up(self, sums: Sequence[Fraction]) -> list[Fraction]:
         """Agrees on the sites' keys, and returns the sites' totals of `sums`."""

@@ -22,6 +22,7 @@ from diamond.runtime.federation.masks.numbers import NUM_LIMBS
 from diamond.runtime.federation.masks.tags import TAG_LIMBS
 from diamond.runtime.federation.protocol import MOMENTS, ROSTER, SCAN, SEALS, Keys
 from diamond.runtime.tables.scans import to_scan
+from diamond.runtime.tables.sites.moments import list_rough
 
 QUESTIONS = ROSTER, SEALS, MOMENTS
 EXPECT_KEYS = Expected(Keys.kind, {"offer": is_offer})
@@ -55,6 +56,7 @@ def check_value(
         num_sums = (
             1 + 3 * len(to_scan(answers[SCAN][0]).stats.counts) if has_scans else 0
         )
+        num_sums += 3 * len(list_rough(answers[SCAN])) if has_scans else 0
         parse_words(value, num_sums * NUM_LIMBS + TAG_LIMBS)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from diamond.runtime.data.python.user_arrays import read_forms
+from diamond.runtime.tables.scans import to_scan
 
 # This maps a topic, such as "classes", to its names in quotes.
 Names = dict[str, list[str]]
@@ -47,6 +48,11 @@ def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
             names["columns of categories"] = layout.categories
             for column, values in zip(layout.categories, stats.categories, strict=True):
                 names[f"values of {_quote(column)}"] = values
+            extras = to_scan(scan).extras
+            for column, values in extras.labels.items():
+                names[f"values of {_quote(column)}"] = values
+            for column, codes in extras.codes.items():
+                names[f"value labels of {_quote(column)}"] = [*codes.values()]
     for array, form in read_forms(preprocessing).items():
         names[f"the array {_quote(array)}"] = [array, *(form.columns or ())]
     return {topic: [*map(_quote, values)] for topic, values in names.items() if values}

@@ -64,25 +64,27 @@ class ForeignReader(InMemoryReader):
     """A table in memory, of which some columns can also be read as numbers.
 
     Such a column holds labels or other text in `table`. `numbers` maps its index to the
-    values to use instead if the scheme needs numbers.
+    values to use instead if the scheme needs numbers. Once that choice is made, `codes`
+    has the label of each number, for the labelled columns that are read as numbers.
     """
 
     def __init__(self, table: pa.Table, numbers: Mapping[int, pa.Array]) -> None:
         super().__init__(table)
         self.numbers = numbers
+        self.codes: dict[str, dict[str, str]] = {}
 
     def use_numbers(
         self,
         columns: Mapping[str, str],
         missing_values: Mapping[str, tuple[str, ...]],
         log: LogFn,
-    ) -> InMemoryReader:
+    ) -> "ForeignReader":
         """Returns a reader that gives `columns` as numbers, and the others as before.
 
         `columns` maps the file's name of each such column to the scheme's.
         `missing_values` has for each column the labels or numbers that become null.
         """
-        table = self._table
+        table, labels = self._table, {}
         for index, numbers in self.numbers.items():
             name, names = table.field(index).name, table[index].chunk(0)
             column = numbers if name in columns else names
@@ -96,8 +98,15 @@ class ForeignReader(InMemoryReader):
                 )
             if name in columns and pa.types.is_dictionary(names.type):
                 _warn_of_labels(columns[name], names.filter(column.is_valid()), log)
+                texts = (x.cast(pa.string()).to_pylist() for x in (numbers, names))
+                pairs = set(zip(*texts, strict=True))
+                labels[columns[name]] = {
+                    x: y for x, y in pairs if y and parse_number(y) is None
+                }
             table = table.set_column(index, name, column)
-        return InMemoryReader(table)
+        reader = ForeignReader(table, {})
+        reader.codes = labels
+        return reader
 
 
 def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:

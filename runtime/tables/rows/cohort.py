@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
 from diamond.dsl.vocabulary.queries.roles import list_event_values
 from diamond.runtime.data.dataset import LogFn, fold_name, format_value
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.sites.doubts import Doubt, as_doubt
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.cells import ColumnType
@@ -78,6 +79,7 @@ class Cohort(NamedTuple):
             leaves a row out.
         left_out: How many rows of the table fail a condition, and how many others have
             a gap.
+        gaps: The columns in which those others have their gaps.
     """
 
     config: Table
@@ -86,6 +88,7 @@ class Cohort(NamedTuple):
     ranges: Mapping[str, ColumnType] = {}
     is_weighted: bool = False
     left_out: Mapping[str, int] = {}
+    gaps: Sequence[str] = ()
 
     def judge(self, block: RowBlock) -> Verdict:
         """Finds the rows of a block that are left out, or raises `DataError`."""
@@ -158,10 +161,12 @@ def choose_rows(
         text += f", {count:,} left out for missing values ({listing})"
     if not count_rows(kept).any():
         causes = [*find_unmatched(cohort, (), log).values()]
-        raise DataError(causes[0] if causes else f"no row is left: {text}")
+        raise DataError(causes[0].message if causes else f"no row is left: {text}")
     if left_out:
         log(as_warning(text) if gaps and config.missing != "drop" else text)
-    return [x for x in kept if x.num_rows], cohort._replace(left_out=left_out)
+    return [x for x in kept if x.num_rows], cohort._replace(
+        left_out=left_out, gaps=[*+gaps]
+    )
 
 
 def drops_categories(config: Table, model: object) -> bool:
@@ -178,7 +183,7 @@ def drops_categories(config: Table, model: object) -> bool:
 
 def find_unmatched(
     cohort: Cohort, kept: Sequence[RowBlock], log: LogFn
-) -> dict[int, str]:
+) -> dict[int, Doubt]:
     """Returns an error message for each value that the scheme names and no row has.
 
     The scheme names values in `among` conditions, which list what a column may contain,
@@ -187,7 +192,7 @@ def find_unmatched(
     under the position of its value among all that the scheme names. These positions are
     the same at all sites, so the sites can find out whether all of them lack a value.
     """
-    config, errors = cohort.config, list[str | None]()
+    config, errors = cohort.config, list[Doubt | None]()
     for each in config.where:
         if isinstance(each, Among):
             errors += _seek_values(
@@ -204,7 +209,7 @@ def _seek_values(
     name: str,
     values: Sequence[Value],
     log: LogFn,
-) -> Iterator[str | None]:
+) -> Iterator[Doubt | None]:
     """Yields for each of `values` an error message if no row has it, or else None.
 
     It also warns of a text that fails to match a value only because of its case. In
@@ -220,22 +225,24 @@ def _seek_values(
     for text in names:
         found |= (meanings := list_meanings(text)).intersection(wanted)
         if fold_name(text) in folded and meanings.isdisjoint(wanted):
-            warning = as_warning(
+            message = (
                 f"column `{name}` has `{shorten(text)}`, which `{setting}` "
                 f"does not take for `{folded[fold_name(text)]}`"
             )
-            log(warning)
+            log(as_doubt("alike", name, message))
     others = [shorten(x) for x in names if list_meanings(x).isdisjoint(wanted)]
     if setting == "event_class" and found and len(others) > 1:
-        warning = as_warning(
+        message = (
             f"{len(others):,} values of `{name}` count as censored, such as "
             f"{join_words(others[:5], 'and')}: list any gap in `missing_values`"
         )
-        log(warning)
+        log(as_doubt("censored", name, message))
     for value in wanted:
-        yield (
-            None if value in found else describe_unmatched(setting, name, value, names)
-        )
+        if value in found:
+            yield None
+        else:
+            message = describe_unmatched(setting, name, value, names)
+            yield as_doubt("unmatched", name, message)
 
 
 def describe_unmatched(

@@ -14,8 +14,10 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import join_words, shorten
+from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.sites.doubts import Doubt, as_doubt
+from diamond.runtime.data.sites.flow import Flow
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.cells import MISSING_WORDS, ColumnType, is_text
 from diamond.runtime.tables.files.columns import read_numbers
@@ -155,6 +157,17 @@ def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
     # unrounded values but exports rounded ones.
     is_sum = np.isclose(total - values[-1], values[-1], rtol=1e-3, atol=0)
     return bool(is_sum) and num_largest == 1 and num_summands >= MIN_SUMMANDS
+
+
+def list_event_doubts(config: Table, flow: Flow) -> Iterator[Doubt]:
+    """Yields a warning if no row of survival data has the event, or all have it."""
+    name, subject = config.event, f"row of `{config.files}` has the event"
+    if name and flow["events"] == 0:
+        yield as_doubt("no_events", name, f"no {subject}: check the codes of `{name}`")
+    if name and flow["events"] == flow["used"]:
+        advice = "check its codes, and that censored rows have a time and a value there"
+        message = f"every {subject} in `{name}`: {advice}"
+        yield as_doubt("only_events", name, message)
 
 
 def list_name_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[Doubt]:

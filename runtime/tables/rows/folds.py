@@ -12,8 +12,8 @@ import pyarrow.compute as pc
 from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import LogFn, format_value
+from diamond.runtime.data.sites.doubts import as_doubt
 from diamond.runtime.failures import DataError
-from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 from diamond.runtime.tables.values import select_names
 from diamond.runtime.tables.wildcards import select_columns
@@ -52,11 +52,11 @@ def fold_stats(
         for name in filter(levels.get, names):
             for value in each.values if each.exclude else ():
                 if not select_names([value], levels[name]):
-                    warning = as_warning(
+                    message = (
                         f"`{config.files}` has no `{format_value(value)}` in "
                         f"`{name}`: if it is spelled otherwise, it counts as `{OTHER}`"
                     )
-                    log(warning)
+                    log(as_doubt("unmatched", name, message))
             column = fold_column(config, name, pa.chunked_array([levels[name]]))
             # A column's list of values is sent to other sites. It has `OTHER` even if
             # no row does, so that it does not reveal whether this site has any of the

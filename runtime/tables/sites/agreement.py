@@ -40,6 +40,7 @@ from diamond.runtime.tables.rows.roles import mark_names
 from diamond.runtime.tables.rows.stats import merge_stats
 from diamond.runtime.tables.scans import (
     ColumnLayout,
+    Extras,
     Profile,
     Remarks,
     Scan,
@@ -49,7 +50,7 @@ from diamond.runtime.tables.scans import (
     to_scan,
 )
 from diamond.runtime.tables.sites.moments import pool_stats
-from diamond.runtime.tables.sites.profile import make_profile
+from diamond.runtime.tables.sites.profile import make_extras, make_profile, measure_gaps
 
 MAX_LISTED_SITES = 8
 
@@ -92,12 +93,20 @@ def disclose(table: ScannedTable) -> Scan:
     # differential privacy, which therefore sends no profile.
     if table.options.is_private:
         return scan
-    if not table.is_large:
-        return scan._replace(profile=make_profile(table))
+
+    def measure() -> tuple[Profile, Extras]:
+        gaps = measure_gaps(table)
+        return make_profile(table, gaps), make_extras(table, gaps)
+
     key = table.config, table.layout, table.stats, table.reading, table.min_rows
-    measure = functools.partial(make_profile, table)
-    profile = load_or_compute(table.options.root, table.blocks, key, measure)
-    return scan._replace(profile=Profile(*profile))
+    profile, extras = (
+        load_or_compute(
+            table.options.root, table.blocks, (key, Extras._fields), measure
+        )
+        if table.is_large
+        else measure()
+    )
+    return scan._replace(profile=Profile(*profile), extras=Extras(*extras))
 
 
 def _lacks_classes(targets: tuple[Any, ...], loss: Loss) -> bool:
@@ -137,7 +146,7 @@ def agree(
         # warning, since other sites may have the value, but it can mean that this site
         # spells it differently.
         for error in table.unmatched.values():
-            table.options.log(as_warning(f"at site {site}, {error}"))
+            table.options.log(as_warning(f"at site {site}, {error.message}"))
         return table.open(log, stats)
 
     return open_site

@@ -13,8 +13,22 @@ differences only cause warnings.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from diamond.dsl.diagnostics.wording import escape_text, format_table, shorten
-from diamond.runtime.data.dataset import LogFn, fold_name, format_value
+from diamond.dsl.diagnostics.wording import (
+    escape_text,
+    format_table,
+    join_words,
+    shorten,
+)
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import Files
+from diamond.runtime.data.dataset import (
+    Fingerprint,
+    LogFn,
+    fold_name,
+    format_value,
+    no_log,
+)
+from diamond.runtime.data.sites.doubts import word_doubts
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import meanings
@@ -29,8 +43,11 @@ WAY_OUT = (
 # share, so its labels are not compared.
 MAX_LABELS = 100
 # Two sites' shares of missing values may differ by this many percentage points without
-# a warning.
+# a warning, and so may their shares of events and of rows that `where` leaves out.
 MAX_GAP_POINTS = 30
+# The shares of events and of rows left out are compared only among this many rows or
+# more, since chance decides too much among fewer.
+MIN_FLOW_ROWS = 30
 MAX_LINES, SITES_PER_TABLE = 30, 4
 
 
@@ -39,14 +56,18 @@ class Column(NamedTuple):
 
     `gaps` is the percentage of missing values, or None if the site's policy withholds
     it. `scale` is empty unless the site has sent a mean and a standard deviation.
+    `codes` has the value label of each number, such as "dead" for 1, if there is one.
     """
 
     labels: meanings.Labels = frozenset()
     gaps: int | None = 0
     scale: meanings.Scale = ()
+    codes: Mapping[str, str] = {}
 
     def is_unlike(self, other: "Column") -> bool:
-        """Returns whether the scales or the shares of missing values are far apart."""
+        """Returns whether scales or gaps are far apart, or a code has another label."""
+        if any(other.codes.get(code, x) != x for code, x in self.codes.items()):
+            return True
         scales = self.scale, other.scale
         if all(scales) and meanings.are_far_apart(*scales):
             return True
@@ -55,7 +76,8 @@ class Column(NamedTuple):
         return abs(self.gaps - other.gaps) > MAX_GAP_POINTS
 
     def __str__(self) -> str:
-        parts = [format_labels(self.labels)]
+        codes = frozenset(f"{code} = {label}" for code, label in self.codes.items())
+        parts = [format_labels(codes or self.labels)]
         if self.scale:
             parts.append("{:g} (sd {:g})".format(*self.scale))
         if self.gaps != 0:
@@ -103,14 +125,24 @@ def tabulate(scans: Mapping[int, Any]) -> dict[str, dict[int, Column]]:
     """
     columns: dict[str, dict[int, Column]] = {}
     for site, value in scans.items():
-        layout, stats, _, (gaps, scales) = to_scan(value)
+        layout, stats, _, profile, extras = to_scan(value)
+        gaps, scales = (
+            {**profile.gaps, **extras.gaps},
+            {**profile.scales, **extras.scales},
+        )
         labels = dict(zip(layout.categories, stats.categories, strict=True))
+        labels |= {name: tuple(values) for name, values in extras.labels.items()}
         labels[layout.target] = tuple(format_value(x) for x, _ in stats.target_counts)
         spellings = {fold_name(name): name for name in columns}
-        for name in filter(None, dict.fromkeys([*layout.numbers, *labels, *scales])):
+        for name in filter(
+            None, dict.fromkeys([*layout.numbers, *labels, *scales, *gaps])
+        ):
             key = name if name in columns else spellings.get(fold_name(name), name)
             columns.setdefault(key, {})[site] = Column(
-                frozenset(labels.get(name, ())), gaps.get(name, 0), scales.get(name, ())
+                frozenset(labels.get(name, ())),
+                gaps.get(name, 0),
+                scales.get(name, ()),
+                extras.codes.get(name, {}),
             )
     return columns
 
@@ -154,6 +186,48 @@ def compare_sites(
     return [each for each in differences if each.is_grave], doubts
 
 
+def compare_flows(flows: Sequence[Mapping[str, Any]], config: Table) -> Iterator[str]:
+    """Yields a line for each site with an unusual share of events or of excluded rows.
+
+    These shares reveal what values and scales cannot, such as swapped codes of the
+    event. They are also known under masks and under noise, where scales are not.
+    """
+    tested = [*dict.fromkeys(condition.column for condition in config.where)]
+    for part, whole, names, text in (
+        (
+            "events",
+            "used",
+            [config.event] if config.event else [],
+            "has the event in {} % of its rows",
+        ),
+        ("filtered_out", "read", tested, "leaves out {} % of its rows by `where`"),
+    ):
+        known = (
+            x for x in flows if x[part] is not None and (x[whole] or 0) >= MIN_FLOW_ROWS
+        )
+        shares = sorted((round(100 * x[part] / x[whole]), x["site"]) for x in known)
+        if not (shares and names) or select_columns(config.may_differ, names):
+            continue
+        usual, other = shares[(len(shares) - 1) // 2]
+        for share, site in shares:
+            if abs(share - usual) > MAX_GAP_POINTS:
+                yield (
+                    f"site {site} {text.format(share)}, but site {other} {usual} %: "
+                    f"check the codes and units of {join_words(names, 'and')}"
+                )
+
+
+def list_doubts(config: Table, fingerprint: Fingerprint) -> list[str]:
+    """Returns a line for each doubt of a site, and each difference between sites."""
+    lines = word_doubts(fingerprint.doubts)
+    if len(fingerprint.scans) > 1:
+        grave, mild = compare_sites(fingerprint.scans, config, no_log)
+        lines += format_differences(grave + mild)
+    if config.partition == Files():
+        lines += compare_flows(fingerprint.flow, config)
+    return lines
+
+
 def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool]:
     """Returns a test of whether two sites mean different things by a column.
 
@@ -164,6 +238,10 @@ def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool
     label_sets = {column.labels for column in by_site.values()}
 
     def conflict(a: Column, b: Column) -> bool:
+        # One value label stands on different numbers, as with 0 = dead and 1 = dead.
+        numbers = {label: code for code, label in b.codes.items()}
+        if any(numbers.get(label, code) != code for code, label in a.codes.items()):
+            return True
         if a.scale and b.scale:
             return meanings.have_other_units(a.scale, b.scale)
         if a.labels == b.labels or max(len(a.labels), len(b.labels)) > MAX_LABELS:

@@ -16,6 +16,7 @@ from typing import Any
 
 from diamond.runtime.tables.scans import (
     ColumnLayout,
+    Extras,
     Scan,
     TableStats,
     align_scan,
@@ -42,11 +43,39 @@ def blank_scan(value: Any) -> Scan:
     """Returns the part of a scan that may be sent unmasked.
 
     The moments are set to zero. The profile, which has each column's rough mean and
-    share of missing values, is removed.
+    share of missing values, is removed. Only the names of the measured columns remain,
+    whose rough means are added up under masks too (`list_rough_sums`).
     """
-    layout, stats, remarks, _ = to_scan(value)
+    layout, stats, remarks, profile, extras = to_scan(value)
+    names = dict.fromkeys([*profile.scales, *extras.scales], ())
     zeros = [(0.0, 0.0, 0.0)] * len(stats.counts)
-    return Scan(layout, _replace_moments(stats, 0.0, zeros), remarks)
+    return Scan(
+        layout,
+        _replace_moments(stats, 0.0, zeros),
+        remarks,
+        extras=Extras({}, names, extras.labels, extras.codes),
+    )
+
+
+def list_rough(values: Sequence[Any]) -> list[str]:
+    """Returns the columns whose rough means the sites with these scans add up."""
+    return sorted({name for value in values for name in to_scan(value).extras.scales})
+
+
+def list_rough_sums(value: Any, names: Sequence[str]) -> list[Fraction]:
+    """Returns a count, a sum and a sum of squares for each of `names`, from its scale.
+
+    The moments cover only the inputs, and only if the table's settings need them. These
+    sums let the sites compare the other columns too. They are 0 for a column whose
+    scale the site withholds.
+    """
+    scan, sums = to_scan(value), list[Fraction]()
+    scales = {**scan.profile.scales, **scan.extras.scales}
+    for name in names:
+        count = Fraction(scan.stats.num_train * (name in scales))
+        mean, spread = map(Fraction, scales.get(name, (0, 0)))
+        sums += [count, count * mean, count * (spread**2 + mean**2)]
+    return sums
 
 
 def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
@@ -85,19 +114,23 @@ def _replace_moments(
 
 
 def find_unlike_columns(
-    layout: ColumnLayout, own: Sequence[Fraction], totals: Sequence[Fraction]
+    layout: ColumnLayout,
+    own: Sequence[Fraction],
+    totals: Sequence[Fraction],
+    rough: Sequence[str] = (),
 ) -> Iterator[tuple[str, str]]:
     """Yields each column whose mean or spread here is far from the other sites'.
 
-    `own` is this site's result of `list_sums`, and the others' sums are the `totals`
-    minus it. Each column's name comes with a phrase for a warning.
+    `own` is this site's result of `list_sums`, followed by that of `list_rough_sums`
+    for the columns in `rough`. The others' sums are the `totals` minus it. Each
+    column's name comes with a phrase for a warning.
     """
     others = [total - x for total, x in zip(totals, own, strict=True)]
     widths = zip(layout.numbers, layout.widths, strict=True)
     names = [x for name, width in widths for x in [""] * width or [name]]
-    # The lists of moments are empty if the table's settings need no means, and nothing
-    # is compared then.
-    for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=False):
+    # The inputs have no moments if the table's settings need no means.
+    names = [*names[: len(own) // 3 - len(rough)], *rough]
+    for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=True):
         if name and all(count > 1 and squares > 0 for count, _, squares in pair):
             a, b = ([mean, (squares / count) ** 0.5] for count, mean, squares in pair)
             if meanings.have_other_units(a, b) or meanings.are_far_apart(a, b):

@@ -222,7 +222,9 @@ def test_text_cannot_read_what_a_policy_protects(root):
 def test_only_what_is_described_leaves(root):
     scheme, link = load("data.categories=[ward]"), Link()
     data = link.open(scheme, root, Policy())
-    (_, (layout, stats, remarks, profile)), (_, summary) = map(json.loads, link.sent)
+    (_, scan), (_, summary) = map(json.loads, link.sent)
+    layout, stats, remarks, profile, extras = scan
+    assert (extras, summary.get("doubts")) == ([{}] * 4, None)
     assert (remarks, [*map(list, profile)]) == ([[], []], [[], ["age"]])
     assert layout[:4] == [["age"], [0], ["ward"], "sick"]
     assert stats[5:7] == [[["A", "B"]], [[0.0, 1], [1.0, 1]]]
@@ -232,6 +234,7 @@ def test_only_what_is_described_leaves(root):
         "the names of 3 columns: `age`, `ward`, `sick`",
         "the count, mean and variance of 1 column: `age`",
         "to compare the sites, the rounded mean and spread of 1 column: `age`",
+        "the kind and the column of each doubt about the table, without any value",
         "of `ward`, 2 values: `A`, `B`",
         "of `sick`, the classes that occur",
     ]

@@ -1,0 +1,75 @@
+"""Tells the coordinator's user of the doubts about the sites' tables, and records them.
+
+A *doubt* is a warning about a site's data that can change a figure. The sites tell
+theirs in their summaries, without any value (`data/sites/doubts.py`). The run's record
+keeps them, so that the report has them too.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.sites.doubts import word_doubts
+from diamond.runtime.data.sites.summaries import combine_doubts, combine_flows
+from diamond.runtime.federation.record import Record
+from diamond.runtime.system.notes import as_warning
+from diamond.runtime.tables.sites import comparison
+
+
+class DoubtLog:
+    """Warns of each doubt once.
+
+    Attributes:
+        has_lost_site: Whether a site has failed or left before training. The caller
+            sets it.
+    """
+
+    def __init__(self, scheme: Scheme, record: Record, note: LogFn) -> None:
+        self._scheme, self._record, self._note = scheme, record, note
+        self.has_lost_site, self._early_lines = False, set[str]()
+
+    def compare(
+        self, scans: Mapping[int, Any], label: Callable[[int], str]
+    ) -> tuple[list[comparison.Difference], list[comparison.Difference]]:
+        """Compares the tables aloud, and returns the grave and the mild differences.
+
+        The mild ones replace all earlier doubts in the record.
+        """
+        grave, mild = comparison.compare_sites(
+            scans, self._scheme.data, self._note, label
+        )
+        for line in comparison.format_differences(grave, label):
+            self._note(line)
+        self._record.doubts = comparison.format_differences(mild)
+        return grave, mild
+
+    def add_summaries(self, summaries: Sequence[Any]) -> None:
+        """Warns of the doubts in the sites' summaries, and records them.
+
+        `summaries` has one for each site, or None for a site to skip.
+        """
+        lines, config = word_doubts(combine_doubts(summaries)), self._scheme.data
+        if isinstance(config, Table) and has_private_files(self._scheme):
+            lines += comparison.compare_flows(combine_flows(summaries), config)
+        for line in lines:
+            if line not in self._record.doubts:
+                self._record.doubts.append(line)
+                self._note(as_warning(line))
+
+    def compare_early(
+        self, scans: Mapping[int, Any], label: Callable[[int], str]
+    ) -> None:
+        """Warns of conflicts among the tables so far, while a failed site is awaited.
+
+        The other sites can then mend their faults at the same time. None is dropped,
+        since the missing site may decide which of them is right.
+        """
+        config, is_partial = self._scheme.data, len(scans) < self._scheme.mesh[0].size
+        if isinstance(config, Table) and self.has_lost_site and is_partial:
+            grave, _ = comparison.compare_sites(scans, config, no_log)
+            lines = {*comparison.format_differences(grave, label)} - self._early_lines
+            self._early_lines |= lines
+            for line in sorted(lines):
+                self._note(as_warning(f"so far, {line}"))

@@ -1,0 +1,259 @@
+"""Every column in use is compared, and every doubt reaches the coordinator's report."""
+
+import json
+from functools import partial
+
+import numpy as np
+import pytest
+
+import diamond
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.assembly.loading import collect_inputs
+from diamond.runtime.data.old_formats import CURRENT
+from diamond.runtime.data.sites.summaries import check_summary
+from diamond.runtime.failures import DataError, Failure
+from diamond.runtime.federation.site.consent import list_names
+from diamond.runtime.policy import describe_statistics
+from diamond.runtime.reports.run import report_run
+from diamond.runtime.tables.scans import check_scan
+from diamond.runtime.tables.sites.comparison import compare_sites
+from tests.helpers.cohorts import Tables
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.studies import PATIENCE, Consortium
+from tests.runtime.tables.test_foreign import write
+from tests.runtime.tables.test_odd_files import in_process as in_process
+
+RNG = np.random.default_rng(0)
+E, Z = np.tile([0, 1], 30), RNG.lognormal(0, 0.4, 60).round(2)
+SORTED = np.sort(E)
+BASE = {"x": RNG.normal(60, 9, 60).round(), "y": RNG.integers(1, 900, 60), "e": E}
+STUDY = "partition = files; inputs = [x]; event = e\n"
+WITHIN = "where = [within(column = z, minimum = 1.2)]"
+AMONG = "where = [among(column = z, values = [1])]"
+YEARS = [f"{2000 + row % 5}-03-01" for row in range(60)]
+
+
+@pytest.fixture
+def tables(tmp_path):
+    return Tables(tmp_path)
+
+
+def open_sites(tables, first, second, settings="", model="cox { }", **options):
+    tables.write(**BASE | first)
+    tables.write("t1.csv", **BASE | second)
+    return tables.open(STUDY + settings, model, **options)
+
+
+def compare(tables, data):
+    found = compare_sites(data.fingerprint.scans, tables.scheme.data, print)
+    return [[each.column for each in differences] for differences in found]
+
+
+def list_doubts(tables, data):
+    return "\n".join(collect_inputs(tables.scheme, data, CURRENT).get("doubts", []))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "settings", "grave", "mild"),
+    [
+        ({}, {"e": E + 1}, "event_class = 1", ["e"], []),
+        ({}, {"e": E + 1}, "event_class = 1; may_differ = [e]", [], []),
+        ({}, {"e": E == 1}, "", [], []),
+        (
+            {"e": ["a", "dead"] * 30},
+            {"e": ["A", "dead"] * 30},
+            "event_class = dead",
+            [],
+            [],
+        ),
+        ({"z": Z}, {"z": Z * 88.4}, WITHIN, ["z"], []),
+        ({"z": Z}, {"z": Z[::-1]}, WITHIN, [], []),
+        ({"z": SORTED}, {"z": SORTED + 1}, AMONG, ["z"], []),
+        ({"z": Z}, {"z": Z * 100}, "weight = z", ["z"], []),
+        ({"z": Z}, {"z": Z * 100}, "offset = z", ["z"], []),
+        (
+            {"z": YEARS},
+            {"z": [day.replace("200", "206") for day in YEARS]},
+            'where = [within(column = z, minimum = "2001-01-01")]',
+            [],
+            ["z"],
+        ),
+        ({}, {"e": [None] * 30 + [*E[:30]]}, "missing = drop", [], ["e"]),
+    ],
+)
+def test_every_column_in_use_is_compared(tables, first, second, settings, grave, mild):
+    data = open_sites(tables, first, second, settings, rows=5)
+    assert compare(tables, data) == [grave, mild]
+    for scan in data.fingerprint.scans.values():
+        check_scan(json.loads(json.dumps(scan)))
+
+
+@pytest.mark.parametrize(
+    ("labels", "grave", "mild"),
+    [
+        (("Dead", "Alive"), ["e"], []),
+        (("tot", "lebt"), [], ["e"]),
+        (("Alive", "Dead"), [], []),
+    ],
+)
+def test_the_labels_of_codes_are_compared(tables, in_process, labels, grave, mild):
+    for site, own in enumerate([("alive", "dead"), labels]):
+        options = {"variable_value_labels": {"e": dict(enumerate(own))}}
+        write(tables.folder / f"t{site}.dta", BASE, **options)
+    assert compare(tables, tables.open(STUDY, "cox { }")) == [grave, mild]
+
+
+def test_rare_values_stay_and_the_rest_is_in_the_consent(tables):
+    own = {"z": ["1", "icu"] * 28 + ["burns"] * 4}
+    data = open_sites(tables, own, own, AMONG, rows=5)
+    scan = data.fingerprint.scans[0]
+    assert "burns" not in json.dumps(scan)
+    assert list_names(scan, {})["values of `z`"] == ["`1`", "`icu`"]
+    told = "\n".join(describe_statistics(tables.scheme, data))
+    assert "the names of 4 columns: `x`, `y`, `e`, `z`" in told
+    assert "the values of 2 columns: `e`, `z`" in told
+    assert "the kind and the column of each doubt" in told
+
+
+WORDS = np.array(["alive", "dead"])
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "settings", "doubt"),
+    [
+        (
+            {"z": SORTED},
+            {"z": SORTED * 2},
+            AMONG.replace("[1]", "[1], exclude = true"),
+            "names in `z`",
+        ),
+        ({}, {"e": E * 0}, "", "at site 1, no row has the event in `e`"),
+        (
+            {},
+            {"e": [None, 1] * 30},
+            "missing = drop",
+            "at site 1, every row has the event",
+        ),
+        (
+            {},
+            {"e": [0, 1, 99] * 20},
+            "event_class = 1",
+            "at site 1, several values of `e`",
+        ),
+        ({}, {"x": [*range(59), 1711]}, "", "at site 1, one of the last rows"),
+        (
+            {"z": WORDS[E]},
+            {"z": ["dead", "NULL"] * 30},
+            "categories = [z]",
+            "at site 1, a word in `z`",
+        ),
+        ({"z": Z}, {"z": Z * 2.2}, WITHIN, "% of its rows by `where`, but site"),
+        (
+            {"e": [0, 0, 0, 1] * 15},
+            {"e": [1, 1, 1, 0] * 15},
+            "",
+            "site 1 has the event in 75 %",
+        ),
+        ({}, {"x": BASE["x"] * 2.2}, "", "site 1 has `x` as"),
+    ],
+)
+def test_doubts_are_stored_for_the_report(tables, first, second, settings, doubt):
+    doubts = list_doubts(tables, open_sites(tables, first, second, settings))
+    assert doubt in doubts
+    assert "at site 0" not in doubts
+
+
+def test_tables_that_agree_raise_no_doubt(tables):
+    assert not list_doubts(tables, open_sites(tables, {"z": Z}, {"z": Z}, WITHIN))
+
+
+def test_no_doubt_about_rows_leaves_under_privacy(tables):
+    tables.write(x=[*range(59), 1711], y=E)
+    assert tables.open("batch = 4", "mlp { }").fingerprint.doubts
+    private = (
+        "mlp { }\ntrain { privacy = private(epsilon = 3, delta = 1e-5, clip = 1) }"
+    )
+    assert not tables.open("batch = 4", private).fingerprint.doubts
+
+
+@pytest.mark.parametrize("doubts", [[["new", "x"]], [["alike", 1]], [["alike"]], "ab"])
+def test_malformed_doubts_are_refused(doubts):
+    summary = {"counts": [[9, 0, []]], "classes": None, "shapes": {"x": ["int8", [1]]}}
+    check_summary(summary | {"doubts": [["alike", "x"]]}, ())
+    with pytest.raises(ValueError, match=r"doubt|not list|unpack"):
+        check_summary(summary | {"doubts": doubts}, ())
+
+
+def make_study(folder, monkeypatch, tables, model, settings, replicas=""):
+    text = f"""model {model}
+        data table {{ files = "site{{site}}.csv"; target = y; held_out = 0.0
+            {STUDY} {settings} }}
+        mesh {{ site = 3 }}
+        replicas over site {{ {replicas} }}"""
+    study = Consortium(folder, text, monkeypatch)
+    for site, own in enumerate(tables):
+        Tables(folder / f"site{site}").write(f"site{site}.csv", **BASE | own)
+    return study
+
+
+def test_a_served_study_reports_its_doubts_without_values(tmp_path, monkeypatch, fp64):
+    usual = {"e": WORDS[E], "x": [None] * 6 + [*BASE["x"][6:]]}
+    tables = [usual, {"e": WORDS[E]}, {"e": ["alive"] * 58 + ["deceased"] * 2}]
+    model = "kaplan_meier { every = 300; until = 900 }"
+    study = make_study(
+        tmp_path, monkeypatch, tables, model, "event_class = dead; missing = drop"
+    )
+    study.train()
+    doubt = "t site 2, no row has a value that the scheme names in `e`"
+    assert study.coordinator.count(doubt) == 1
+    for folder in (study.run_dir, study.site_dir(0)):
+        report = report_run(folder)
+        assert report.warnings.count(f"A{doubt}.") == 1
+        assert {"warning": f"A{doubt}."} in diamond.tabulate(folder, "warnings")
+        assert diamond.tabulate(folder, "gaps") == [{"site": 0, "column": "x"}]
+        assert "At site 0, the incomplete rows lack `x`." in report.sections[0].notes
+    stored = (x.read_text() for x in study.run_dir.rglob("*.json"))
+    assert "deceased" not in "".join([*stored, *study.coordinator.notes])
+    assert study.sites[2].count("deceased")
+
+
+@pytest.mark.slow
+def test_masked_sites_compare_their_units(tmp_path, monkeypatch, fp64):
+    tables = [{"z": Z}, {"z": Z}, {"z": Z, "y": BASE["y"] * 24}]
+    masked = "centralization = allreduce(masked = true)"
+    study = make_study(tmp_path, monkeypatch, tables, "cox { }", WITHIN, masked)
+    study.train(Policy(rows=1))
+    warnings = "\n".join(report_run(study.run_dir).warnings)
+    assert "At site 2, `y` is far from" in warnings
+    assert "`z`" not in warnings
+    record = json.loads((study.run_dir / "sites" / "record.json").read_text())
+    assert record["scans"]["2"][3:] == [
+        [{}, {}],
+        [{}, {"x": [], "y": [], "z": []}, {"e": ["0", "1"]}, {}],
+    ]
+
+
+@pytest.mark.slow
+def test_sites_are_compared_while_another_refuses(tmp_path, monkeypatch, fp64):
+    tables = [{}, {"e": E + 1}, {}]
+    study = make_study(tmp_path, monkeypatch, tables, "cox { }", "event_class = 1")
+
+    def refuse_and_return():
+        with pytest.raises(DataError, match="policy"):
+            study.join(2, Policy(columns=("x",)))
+        study.coordinator.wait_for("so far, site 1 has `e` as 1, 2, but site 0 as 0, 1")
+        study.join(2)
+
+    def mend_and_return():
+        # Only once all sites are there is the one with the other codes turned away.
+        with pytest.raises(Failure, match="`e` as 1, 2"):
+            study.join(1)
+        Tables(tmp_path / "site1").write("site1.csv", **BASE)
+        study.join(1)
+
+    joins = partial(study.join, 0), mend_and_return, refuse_and_return
+    futures = [*map(study.start, joins)]
+    study.serve()
+    for future in futures:
+        future.result(PATIENCE)
+    assert not report_run(study.run_dir).warnings
