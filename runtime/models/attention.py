@@ -32,10 +32,6 @@ from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 from diamond.runtime.models.layers import Dense, Dims, RmsNorm
 
-# Smaller blocks of queries save less than their further operations cost. Four blocks
-# skip 3/8 of the scores, and more would skip little more but take longer to compile.
-MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS = 128, 4
-
 
 class Attention(nnx.Module):
     """Causal multi-head self-attention with input and output projections.
@@ -222,8 +218,7 @@ def _attend_whole(
         # Normalize after the product: there are usually fewer outputs than weights.
         return (output / jnp.sum(weights, axis=-1, keepdims=True)).astype(v.dtype)
 
-    num_blocks = min(num_tokens // MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS)
-    if num_blocks > 1 and is_traced_for_cpu():
+    if (num_blocks := count_query_blocks(num_tokens, q.size)) > 1:
         outputs, start = [], 0
         for block in jnp.array_split(q, num_blocks, axis=-2):
             end = start + block.shape[-2]
@@ -234,6 +229,17 @@ def _attend_whole(
     else:
         output = attend(q, slice(None), slice(None))
     return jnp.swapaxes(output.reshape(len(q), -1, num_tokens, head_dim), 1, 2)
+
+
+def count_query_blocks(num_tokens: int, num_values: int) -> int:
+    """Returns into how many blocks it pays to cut queries of `num_values` values.
+
+    Two blocks skip 1/4 of the scores, and four skip 3/8. But each block takes as long
+    to compile as the whole, which attention of a millisecond or two never wins back.
+    """
+    if num_tokens < 128 or num_tokens * num_values < 2**24 or not is_traced_for_cpu():
+        return 1
+    return 2 if num_tokens < 512 else 4
 
 
 def compute_rope_freqs(config: Transformer, head_dim: int) -> NDArray[np.float64]:

@@ -64,16 +64,23 @@ def test_blocks_of_queries_skip_scores_and_change_nothing(
     shapes = [(2, 11, heads, 4) for heads in (4, kv_heads, kv_heads)]
     arrays = [np.random.default_rng(i).normal(size=s) for i, s in enumerate(shapes)]
 
-    def run(min_queries):
+    def run(num_blocks):
         def compute_loss(arrays, batch):
             return jnp.sin(diamond.causal_attention(*arrays, ids, window)).sum()
 
-        monkeypatch.setattr(attention, "MIN_BLOCK_QUERIES", min_queries)
+        monkeypatch.setattr(attention, "count_query_blocks", lambda *_: num_blocks)
         flops = count_model_flops(compute_loss, arrays, {}, [True] * 3)
         return flops, jax.jit(jax.value_and_grad(compute_loss))(arrays, {})
 
     with jax.enable_x64():
-        (all_flops, expected), (flops, results) = run(11), run(5)
+        (all_flops, expected), (flops, results) = run(1), run(2)
     assert flops < 0.8 * all_flops
     for got, value in zip(*map(jax.tree.leaves, (results, expected)), strict=True):
         np.testing.assert_allclose(got, value, atol=1e-13)
+
+
+def test_only_large_attention_on_a_cpu_is_cut(monkeypatch):
+    sizes = [(64, 2**20), (128, 2**15), (128, 2**17), (512, 2**17)]
+    assert [attention.count_query_blocks(*each) for each in sizes] == [1, 1, 2, 4]
+    monkeypatch.setattr(attention, "is_traced_for_cpu", lambda: False)
+    assert attention.count_query_blocks(*sizes[-1]) == 1
