@@ -223,7 +223,7 @@ def main() -> None:
         "--set", action="append", default=[], help="of a built-in model"
     )
     parser.add_argument("--against", nargs="+", choices=MODES, default=MODES)
-    parser.add_argument("--pairs", type=int, default=9)
+    parser.add_argument("--pairs", type=int, default=7)
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"the cases are {names}, not {', '.join(unknown)}")

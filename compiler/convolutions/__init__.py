@@ -4,8 +4,8 @@ Models call `lax.conv_general_dilated`, whether they are built in, written with 
 imported from PyTorch. The algorithm is chosen only when a step is lowered for a CPU, so
 differentiation, `vmap`, the cost model and accelerators all see a plain convolution.
 
-Start reading at `choice.py`. `patches.py` and `winograd.py` have the algorithms, and
-`chunks.py` has the loops that keep their intermediate arrays in the cache.
+Start reading at `choice.py`. `patches.py`, `winograd.py` and `depthwise.py` have the
+algorithms, and `chunks.py` has the loops that keep their arrays in the cache.
 
 Inside this package, an input is `[examples, *pixels, inputs]`, a kernel is
 `[*taps, inputs, outputs]`, and an output is `[examples, *pixels, outputs]`. A *tap* is
@@ -14,3 +14,6 @@ pixel of the output.
 """
 
 from diamond.compiler.convolutions.choice import convolve as convolve
+from diamond.compiler.convolutions.choice import (
+    factor_kernel_gradient as factor_kernel_gradient,
+)

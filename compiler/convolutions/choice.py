@@ -3,7 +3,7 @@
 JAX writes a layer's output and both of its gradients as convolutions, so all three
 arrive here. The first row that fits decides:
 
-    a depthwise convolution              a sum of shifted copies, one for each tap
+    a depthwise convolution              a sum of shifted slices, one for each tap
     any other one with groups            one of the rows below, for each group
     a large one with 3 x 3 taps          Winograd's, except in fp64
     a kernel's gradient                  a product of patches
@@ -25,8 +25,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from diamond.compiler.convolutions import patches, winograd
-from diamond.compiler.convolutions.chunks import map_chunks, store
+from diamond.compiler.convolutions import depthwise, patches, winograd
+from diamond.compiler.convolutions.chunks import map_chunks
 from diamond.compiler.convolutions.patches import Window
 
 # With fewer channels, Winograd's transforms of the tiles cost more than they save, and
@@ -35,8 +35,6 @@ _MIN_CHANNELS, _MIN_TILES = 16, 24
 # A convolution of fewer multiplications takes under a millisecond, so Winograd's would
 # need thousands of steps to win back its longer compilation.
 MIN_WINOGRAD_WORK = 2**25
-# Each shifted copy is an operation for XLA to compile.
-_MAX_SHIFTS = 49
 
 
 class _Case(NamedTuple):
@@ -96,40 +94,64 @@ def convolve(
         **params: The parameters of JAX's primitive.
     """
     lhs_dims, rhs_dims, out_dims = params["dimension_numbers"]
-    shape = jax.eval_shape(partial(lax.conv_general_dilated_p.bind, **params), lhs, rhs)
-    dtype = jnp.promote_types(shape.dtype, jnp.promote_types(lhs.dtype, jnp.float32))
-    x = lhs.astype(dtype).transpose(lhs_dims[0], *lhs_dims[2:], lhs_dims[1])
-    kernel = rhs.astype(dtype).transpose(*rhs_dims[2:], rhs_dims[1], rhs_dims[0])
-    names = "window_strides", "padding", "lhs_dilation", "rhs_dilation"
-    window = Window(kernel.shape[:-2], *(params[name] for name in names))
-    pixels = tuple(shape.shape[dim] for dim in out_dims[2:])
+    result_dtype = params["preferred_element_type"] or lhs.dtype
+    dtype = jnp.result_type(lhs.dtype, result_dtype, jnp.float32)
+    x, kernel, window = _arrange(lhs.astype(dtype), rhs.astype(dtype), params)
     groups = params["feature_group_count"], params["batch_group_count"]
     # In fp64 a step must equal the reference engine, even at the kink of a ReLU.
-    is_exact = dtype == np.float64 or lax.Precision.HIGHEST in (
-        params["precision"] or ()
-    )
-    case = _Case(window, pixels, rhs_dims, max(groups), num_cores, not is_exact)
+    wants_highest = lax.Precision.HIGHEST in (params["precision"] or ())
+    settings = max(groups), num_cores, dtype == np.float32 and not wants_highest
     if not is_local:
         y = _convolve_by_xla(x, kernel, window, *groups)
     elif lhs_dims[1] < lhs_dims[0] or groups[1] > 1:
-        # JAX writes a kernel's gradient as a convolution of the layer's input with the
-        # output's gradient, in which the examples and the channels have changed places,
-        # and so have the strides and the dilation. Either branch computes any
-        # convolution correctly, so this guess affects only the speed.
-        padded = jax.eval_shape(window.pad, x).shape[1:-1]
-        # The last pixels may lie beyond every patch, and are then cropped.
-        unused = (np.subtract(padded, window.reach) - 1) % window.strides
-        padding = (window.padding - np.outer(unused, [0, 1])).tolist()
-        window = Window(pixels, window.dilation, padding, window.spread, window.strides)
+        # The channels lie before the examples, as in the gradient of a kernel. Both
+        # branches compute any convolution without batch groups correctly, so this guess
+        # affects only the speed.
+        x, dy, window = _recover_layer(x, kernel, window)
         kernel_dims = out_dims[1], out_dims[0], *out_dims[2:]
-        case = case._replace(window=window, pixels=kernel.shape[:-2])
-        case = case._replace(kernel_dims=kernel_dims)
-        x, dy = x.swapaxes(0, -1), jnp.moveaxis(kernel, -2, 0)
+        case = _Case(window, dy.shape[1:-1], kernel_dims, *settings)
         y = jnp.moveaxis(_compute_kernel_gradients(x, dy, case, groups[0] > 1), -2, 0)
     else:
+        case = _Case(window, window.count_patches(x)[0], rhs_dims, *settings)
         y = _convolve_groups(x, kernel, case)
     order = np.argsort([out_dims[0], *out_dims[2:], out_dims[1]]).tolist()
-    return y.transpose(order).astype(shape.dtype)
+    return y.transpose(order).astype(result_dtype)
+
+
+def factor_kernel_gradient(lhs: Array, rhs: Array, **params: Any) -> list[Array]:
+    """Returns `[A, B]` for a convolution without groups that gives a kernel's gradient.
+
+    That gradient is `A.T @ B`, as a matrix `[taps * inputs, outputs]`. `A` has the
+    patches of the layer's input, and `B` the gradient of its output.
+    """
+    x, dy, window = _recover_layer(*_arrange(lhs, rhs, params))
+    return [patches.extract_patches(x, window), lax.collapse(dy, 0, -1)]
+
+
+def _arrange(
+    lhs: Array, rhs: Array, params: dict[str, Any]
+) -> tuple[Array, Array, Window]:
+    """Returns the input and the kernel in this package's layout, and their window."""
+    lhs_dims, rhs_dims, _ = params["dimension_numbers"]
+    x = lhs.transpose(lhs_dims[0], *lhs_dims[2:], lhs_dims[1])
+    kernel = rhs.transpose(*rhs_dims[2:], rhs_dims[1], rhs_dims[0])
+    names = "window_strides", "padding", "lhs_dilation", "rhs_dilation"
+    return x, kernel, Window(kernel.shape[:-2], *(params[name] for name in names))
+
+
+def _recover_layer(
+    x: Array, kernel: Array, window: Window
+) -> tuple[Array, Array, Window]:
+    """Returns a layer's input, its output's gradient and its window.
+
+    JAX writes a kernel's gradient as a convolution of those two arrays, in which the
+    examples and the channels have changed places, and so have strides and dilation.
+    The arguments are those of that convolution.
+    """
+    taps, unused = window.count_patches(x)
+    padding = (window.padding - np.outer(unused, [0, 1])).tolist()
+    window = Window(taps, window.dilation, padding, window.spread, window.strides)
+    return x.swapaxes(0, -1), jnp.moveaxis(kernel, -2, 0), window
 
 
 def _convolve_groups(x: Array, kernel: Array, case: _Case) -> Array:
@@ -137,14 +159,8 @@ def _convolve_groups(x: Array, kernel: Array, case: _Case) -> Array:
     window, num_groups = case.window, case.num_groups
     if num_groups == 1:
         return _convolve_group(x, kernel, case)
-    if kernel.shape[-2:] == (1, num_groups) and math.prod(window.taps) <= _MAX_SHIFTS:
-        padded, kernel = store(window.pad(x)), store(kernel)
-        taps = np.ndindex(*window.taps)
-        terms = [
-            window.shift(padded, tap) * lax.broadcast_to_rank(kernel[tap], x.ndim)
-            for tap in taps
-        ]
-        return store(sum(terms[1:], terms[0]))
+    if depthwise.applies(window, num_groups, x.shape[-1], kernel.shape[-1]):
+        return depthwise.convolve(x, kernel, window)
     groups = (_split_channels(each, num_groups) for each in (x, kernel))
     return _map_groups(_convolve_group, case, *groups)
 
@@ -152,21 +168,19 @@ def _convolve_groups(x: Array, kernel: Array, case: _Case) -> Array:
 def _convolve_group(x: Array, kernel: Array, case: _Case) -> Array:
     """Returns the output of a convolution without groups."""
     window, (num_inputs, num_outputs) = case.window, kernel.shape[-2:]
+    arguments = x, kernel, window, case.num_cores
     if case.suits_winograd(len(x), num_inputs, num_outputs):
-        return winograd.convolve(x, kernel, window, case.num_cores)
-    # In an input's gradient, the kernel's inputs are the layer's outputs.
-    is_transposed = (
-        case.keeps_kernel(x[..., 0].size, num_inputs) and not case.kernel_dims[1]
-    )
-    if max(window.strides) == 1 and (max(window.spread) > 1 or is_transposed):
-        return patches.convolve_transposed(
-            x, kernel, window, case.num_cores, is_transposed
-        )
+        return winograd.convolve(*arguments)
+    # An input's gradient sums over the layer's outputs, which PyTorch stores first.
+    sums_first_dim = case.kernel_dims[1] == 0
+    keeps_kernel = sums_first_dim and case.keeps_kernel(x[..., 0].size, num_inputs)
+    if max(window.strides) == 1 and (max(window.spread) > 1 or keeps_kernel):
+        return patches.convolve_transposed(*arguments, keeps_kernel)
     keeps_kernel = case.keeps_kernel(len(x) * math.prod(case.pixels), num_outputs)
     # XLA's libraries are slow for few channels and for groups, and have no fp64.
-    is_narrow = num_inputs < _MIN_CHANNELS >= num_outputs
+    is_narrow = num_inputs < 16 and num_outputs <= 16
     if keeps_kernel or is_narrow or case.num_groups > 1 or x.dtype == np.float64:
-        return patches.convolve(x, kernel, window, case.num_cores, keeps_kernel)
+        return patches.convolve(*arguments, keeps_kernel)
     return _convolve_by_xla(x, kernel, window)
 
 
@@ -180,29 +194,23 @@ def _compute_kernel_gradients(
     window, num_groups = case.window, case.num_groups
     if num_groups == 1:
         return _compute_kernel_gradient(x, dy, case)
-    is_depthwise = x.shape[-1] == dy.shape[-1] == num_groups and not groups_examples
-    if is_depthwise and math.prod(window.taps) <= _MAX_SHIFTS:
-        padded, dy, dims = store(window.pad(x)), store(dy), range(x.ndim - 1)
-        taps = np.ndindex(*window.taps)
-        sums = [(window.shift(padded, tap) * dy).sum(dims) for tap in taps]
-        return jnp.stack(sums).reshape(*window.taps, 1, -1)
     if groups_examples:
         x = x.reshape(num_groups, -1, *x.shape[1:])
+    elif depthwise.applies(window, num_groups, x.shape[-1], dy.shape[-1]):
+        return depthwise.compute_kernel_gradient(x, dy, window)
     else:
         x = _split_channels(x, num_groups)
-    return _map_groups(
-        _compute_kernel_gradient, case, x, _split_channels(dy, num_groups)
-    )
+    dy = _split_channels(dy, num_groups)
+    return _map_groups(_compute_kernel_gradient, case, x, dy)
 
 
 def _compute_kernel_gradient(x: Array, dy: Array, case: _Case) -> Array:
     """Returns the gradient of a kernel without groups."""
+    arguments = x, dy, case.window, case.num_cores
     if case.suits_winograd(len(x), x.shape[-1], dy.shape[-1]):
-        return winograd.compute_kernel_gradient(x, dy, case.window, case.num_cores)
+        return winograd.compute_kernel_gradient(*arguments)
     keeps_kernel = case.keeps_kernel(dy[..., 0].size, dy.shape[-1])
-    return patches.compute_kernel_gradient(
-        x, dy, case.window, case.num_cores, keeps_kernel
-    )
+    return patches.compute_kernel_gradient(*arguments, keeps_kernel)
 
 
 def _split_channels(x: Array, num_groups: int) -> Array:
@@ -214,28 +222,23 @@ def _map_groups(
     function: Callable[..., Array], case: _Case, x: Array, other: Array
 ) -> Array:
     """Applies a function to each group, and joins the channels of its results."""
-    size = (
-        patches.CHUNK_PATCHES * case.num_cores // (x.shape[1] * math.prod(case.pixels))
-    )
+    num_patches = x.shape[1] * math.prod(case.pixels)
+    size = patches.CHUNK_PATCHES * case.num_cores // num_patches
+    if num_patches <= other.shape[-1]:
+        # The patches are no larger than the kernels, so chunks would gain nothing.
+        size = len(x)
     y = map_chunks(jax.vmap(partial(function, case=case)), size, x, other)
     return lax.collapse(jnp.moveaxis(y, 0, -2), -2)
 
 
-def _convolve_by_xla(
-    x: Array,
-    kernel: Array,
-    window: Window,
-    num_groups: int = 1,
-    num_batch_groups: int = 1,
-) -> Array:
+def _convolve_by_xla(x: Array, kernel: Array, window: Window, *groups: int) -> Array:
     """Returns XLA's own convolution, with the channels last.
 
     XLA's library needs this layout. XLA changes to it by itself, but not inside a loop,
-    where any other layout gets plain loops that are many times slower.
+    where any other layout gets plain loops that are many times slower. `groups` are
+    the numbers of feature groups and of batch groups, if there are any.
     """
     rank = x.ndim - 2
     dims = 0, rank + 1, *range(1, rank + 1)
     numbers = lax.ConvDimensionNumbers(dims, (rank + 1, rank, *range(rank)), dims)
-    return lax.conv_general_dilated(
-        x, kernel, *window[1:], numbers, num_groups, num_batch_groups
-    )
+    return lax.conv_general_dilated(x, kernel, *window[1:], numbers, *groups)

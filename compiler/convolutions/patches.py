@@ -9,6 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
@@ -48,6 +49,12 @@ class Window(NamedTuple):
         """Returns the input with the zeros of `padding` and `spread`."""
         edges = [(*p, s - 1) for p, s in zip(self.padding, self.spread, strict=True)]
         return lax.pad(x, x.dtype.type(0), [(0, 0, 0), *edges, (0, 0, 0)])
+
+    def count_patches(self, x: Array) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Returns the size of the output, and how many pixels follow the last patch."""
+        padded = jax.eval_shape(self.pad, x).shape[1:-1]
+        steps, unused = divmod(np.subtract(padded, self.reach) - 1, self.strides)
+        return tuple((steps + 1).tolist()), tuple(unused.tolist())
 
     def shift(self, padded: Array, tap: Sequence[int]) -> Array:
         """Returns the pixel of a padded input that lies under `tap` in each patch."""
@@ -94,6 +101,13 @@ class _Patches:
     def _locate_runs(self, starts: Array) -> Array:
         places = starts[:, None] + self._offsets[None, :: self._run]
         return store(places.reshape(-1, 1))
+
+
+def extract_patches(x: Array, window: Window) -> Array:
+    """Returns all patches of an input, `[patches, taps * inputs]`."""
+    padded = store(window.pad(x))
+    patches = _Patches(window, padded.shape)
+    return patches.gather_rows(padded, patches.starts)
 
 
 def convolve(
@@ -163,14 +177,14 @@ def compute_kernel_gradient(
     x: Array, dy: Array, window: Window, num_cores: int, has_taps_last: bool
 ) -> Array:
     """Returns the kernel's gradient, given that of the output. See `convolve`."""
-    padded, rows = store(window.pad(x)), lax.collapse(dy, 0, -1)
-    patches, channels = _Patches(window, padded.shape), (x.shape[-1], dy.shape[-1])
+    rows, channels = lax.collapse(dy, 0, -1), (x.shape[-1], dy.shape[-1])
     if has_taps_last:
-        gathered = patches.gather_rows(padded, patches.starts)
-        reordered = gathered.reshape(len(rows), -1, channels[0]).mT
+        reordered = extract_patches(x, window).reshape(len(rows), -1, channels[0]).mT
         total = store(store(rows.T) @ store(lax.collapse(reordered, 1)))
         total = total.reshape(*channels[::-1], *window.taps)
         return jnp.moveaxis(total, (0, 1), (-1, -2))
+    padded = store(window.pad(x))
+    patches = _Patches(window, padded.shape)
 
     def add(total: Array, starts: Array, rows: Array) -> Array:
         gathered = patches.gather_rows(padded, starts)

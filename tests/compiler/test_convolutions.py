@@ -11,6 +11,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler import compat
 from diamond.compiler.convolutions import choice, patches, winograd
+from diamond.compiler.step.privacy import example_gradients
 
 FLAX, TORCH = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
 
@@ -235,3 +236,25 @@ def test_examples_stay_on_their_devices(is_manual, small_chunks, chosen):
     assert bool(chosen) == is_manual
     assert "all-gather" not in compiled.as_text()
     np.testing.assert_allclose(compiled(sharded, kernel), whole(x, kernel), atol=1e-3)
+
+
+@pytest.mark.parametrize("dims", [TORCH, pytest.param(FLAX, marks=pytest.mark.slow)])
+def test_a_private_step_keeps_a_large_kernel_s_gradient_in_factors(dims):
+    layer = make_layer((2, 1), dims=dims)
+    with jax.enable_x64():
+        x, kernel = draw((3, 4, 2, 5), (3, 2, 5, 8) if dims == FLAX else (8, 5, 3, 2))
+
+        def compute_gradient(batch):
+            return [jax.grad(lambda k: jnp.sin(layer(batch["x"], k)).sum())(kernel)]
+
+        @jax.jit
+        def run(x):
+            first = {"x": x[:1]}
+            factor, _ = example_gradients._factor_gradient(compute_gradient, first)
+            assert [each.shape for each in factor(first)[0]] == [(4, 30), (4, 8)]
+            [each] = jax.vmap(compute_gradient)({"x": x[:, None]})
+            units = each / jnp.sqrt((each**2).sum((1, 2, 3, 4), keepdims=True))
+            clip = example_gradients.sum_clipped_gradients
+            return clip(compute_gradient, {"x": x}, jnp.ones(3), 1.0)[0], units.sum(0)
+
+        np.testing.assert_allclose(*run(x), atol=1e-12)

@@ -14,7 +14,8 @@ product is not formed:
 The left equation gives the norm, with <,> the sum of elementwise products. The right
 one gives the clipped sum: c_i is the factor on g_i above, and the brackets stack all
 examples' rows. The method needs one backward pass, and stores T (m + n) values for each
-example instead of m n.
+example instead of m n. On a CPU it also serves a convolution with few pixels, whose A
+holds the patches of its input.
 
 References: X. Li et al., Large Language Models Can Be Strong Differentially Private
 Learners, arXiv 2110.05679, 2021; Z. Bu et al., Differentially Private Optimization on
@@ -28,9 +29,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend import core
 
 from diamond.compiler.compat import dce_jaxpr, is_traced_for_cpu, is_var, run_jaxpr
+from diamond.compiler.convolutions import factor_kernel_gradient
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch
@@ -56,13 +59,18 @@ def _pin_layout(x: jax.Array) -> jax.Array:
 
 
 class _Product(NamedTuple):
-    """A leaf that is the result of `dot`, with its values rearranged by `moves`."""
+    """A leaf that is the result of `dot`, with its values rearranged by `moves`.
+
+    `dot` is a matrix product, or a convolution that has passed `_has_small_factors`.
+    """
 
     dot: core.JaxprEqn
     moves: tuple[core.JaxprEqn, ...]
 
     def factor(self, operands: Leaves) -> Leaves:
         """Returns `[A, B]`, or `[A^T B]` if the product has fewer values than they."""
+        if self.dot.primitive is jax.lax.conv_general_dilated_p:
+            return factor_kernel_gradient(*operands, **self.dot.params)
         pairs = zip(operands, self.dot.params["dimension_numbers"][0], strict=True)
         a, b = (
             jnp.moveaxis(x, dims, range(len(dims))).reshape(
@@ -80,10 +88,28 @@ class _Product(NamedTuple):
 
     def to_leaf(self, matrix: jax.Array) -> jax.Array:
         """Rearranges a product of shape `[m, n]` into the shape of the parameter."""
-        x = matrix.reshape(self.dot.outvars[0].aval.shape)  # type: ignore[attr-defined]
+        shape = self.dot.outvars[0].aval.shape  # type: ignore[attr-defined]
+        dims = list(range(len(shape)))
+        if self.dot.primitive is jax.lax.conv_general_dilated_p:
+            inputs, outputs, *taps = self.dot.params["dimension_numbers"].out_spec
+            dims = [*taps, inputs, outputs]
+        x = matrix.reshape([shape[d] for d in dims]).transpose(
+            np.argsort(dims).tolist()
+        )
         for move in self.moves:
             x = move.primitive.bind(x, **move.params)
         return x
+
+
+def _has_small_factors(convolution: core.JaxprEqn) -> bool:
+    """Returns whether a kernel's gradient has more values than its `A` and `B`."""
+    params = convolution.params
+    if params["feature_group_count"] > 1 or params["batch_group_count"] > 1:
+        return False
+    dy: Any = convolution.invars[1].aval
+    gradient: Any = convolution.outvars[0].aval
+    n = dy.shape[params["dimension_numbers"].rhs_spec[0]]
+    return bool(dy.size and dy.size // n * (gradient.size // n + n) < gradient.size)
 
 
 def _find_product(atom: Any, producers: Mapping[Any, core.JaxprEqn]) -> _Product | None:
@@ -94,6 +120,9 @@ def _find_product(atom: Any, producers: Mapping[Any, core.JaxprEqn]) -> _Product
         if name == "dot_general":
             _, (batched, _) = equation.params["dimension_numbers"]
             return None if batched else _Product(equation, tuple(reversed(moves)))
+        if name == "conv_general_dilated" and is_traced_for_cpu():
+            product = _Product(equation, tuple(reversed(moves)))
+            return product if _has_small_factors(equation) else None
         if name not in (*_MOVES, *_COPIES):
             break
         moves += [equation] * (name in _MOVES)

@@ -5,9 +5,15 @@ and XLA cancels those moves between consecutive layers. On a CPU,
 `compiler/convolutions/` then chooses the algorithm.
 """
 
+from functools import partial
+
+import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
+from diamond.compiler.convolutions import depthwise
+from diamond.compiler.convolutions.patches import Window
+from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.runtime.hub.graphs.operators.draws import Sizes
 from diamond.runtime.hub.graphs.operators.pools import expand_settings
 from diamond.runtime.hub.graphs.operators.table import row
@@ -35,10 +41,25 @@ def _convolution(
         pads = [(d * (k - 1) - p, d * (k - 1) - p + e) for k, d, p, e in dims]
         # A transposed convolution spaces out its input in place of a stride.
         stride, spread = spread, stride
+    window = Window(weight.shape[2:], stride, pads, spread, dilation)
+    own, operands = partial(_convolve, window, groups), (jnp.moveaxis(x, 1, -1), weight)
+    # Evaluation and prediction are lowered by JAX's rules, under which a depthwise
+    # convolution is very slow on a CPU, so that algorithm is already chosen here. The
+    # backward pass recomputes its slices, so that they need not be stored.
+    if depthwise.applies(window, groups, x.shape[1], len(weight)):
+        on_cpu = jax.checkpoint(partial(_convolve_depthwise, window), prevent_cse=False)
+        y = lax.platform_dependent(*operands, cpu=on_cpu, default=own)
+    else:
+        y = own(*operands)
+    return jnp.moveaxis(y if bias is None else y + bias, -1, 1)
+
+
+def _convolve(window: Window, groups: int, x: Array, weight: Array) -> Array:
     last = (0, x.ndim - 1, *range(1, x.ndim - 1))
     dims = lax.ConvDimensionNumbers(last, tuple(range(x.ndim)), last)
-    x = jnp.moveaxis(x, 1, -1)
-    y = lax.conv_general_dilated(
-        x, weight, stride, pads, spread, dilation, dims, groups
-    )
-    return jnp.moveaxis(y if bias is None else y + bias, -1, 1)
+    return lax.conv_general_dilated(x, weight, *window[1:], dims, groups)
+
+
+def _convolve_depthwise(window: Window, x: Array, weight: Array) -> Array:
+    kernel = jnp.moveaxis(widen_to_fp32(weight), (0, 1), (-1, -2))
+    return depthwise.convolve(widen_to_fp32(x), kernel, window).astype(x.dtype)

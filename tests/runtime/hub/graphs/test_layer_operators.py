@@ -109,7 +109,7 @@ def _(r, name):
     for rank in (1, 2, 3):  # Fewer pixels than channels.
         x, weight = r.floats(2, 3, *[4] * rank), r.floats(40, 3, *r.sizes(rank, 2, 3))
         yield x, weight, None, [2], [1], r.sizes(rank, 1, 2), False, [0], 1
-    # More patches than are multiplied at a time, and one setting for both dims.
+    # One setting serves both dims.
     x = r.floats(3, 2, 31, 29) / 9
     yield x, r.floats(2, 2, 3, 3), None, [1], [1], [1], False, [0], 1
 
