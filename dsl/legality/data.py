@@ -75,7 +75,7 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_text(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the prerequisites of `context`, and of the masks of a `separator`."""
+    """Checks the prerequisites of `context`, and of `split_files`."""
     text = scheme.data
     match text, scheme.model:
         case Chats(context=int(size)), Transformer(context=most) if size > most:
@@ -87,17 +87,21 @@ def check_text(scheme: Scheme) -> Iterator[Finding]:
     if text.context is not None and scheme.model is not None:
         message = "for a built-in model, `context` is a setting of `model`"
         yield Finding("D022", message, ("data", "context"), help="move it there")
-    if text.separator is None:
-        if text.split_files:
-            message = "`split_files` has no effect without a `separator`"
-            yield warn_no_effect(message, ("data", "split_files"), "a `separator`")
+    if text.separator is None and text.split_files:
+        message = "`split_files` has no effect without a `separator`"
+        yield warn_no_effect(message, ("data", "split_files"), "a `separator`")
+
+
+def check_separator(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a tokenizer for a text's `separator`. An imported model has its own."""
+    text, is_imported = scheme.data, isinstance(scheme.model, Imported)
+    if not isinstance(text, Text) or text.separator is None:
         return
-    path = ("data", "separator")
-    if text.tokenizer is None:
+    if text.tokenizer is None and not is_imported:
         yield Finding(
             "D149",
             "`separator` requires a `tokenizer`",
-            path,
+            ("data", "separator"),
             help="add `tokenizer`, or remove `separator`",
         )
 

@@ -259,6 +259,7 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     yield from sums.check_other_models(scheme)
     yield from pretrained.check_imported_folder(scheme)
     yield from data.check_chats(scheme)
+    yield from data.check_separator(scheme)
     yield from data.check_text_column(scheme)
     yield from cohort.check_cohort(scheme)
     # Plugins are opaque here, so treat them like parts supplied from Python.

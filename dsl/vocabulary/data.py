@@ -215,7 +215,8 @@ class Chats(Term):
     blanks before a digit in another way. If a message contains the text of a special
     token, such as `<|im_end|>`, that text becomes the special token, and the run warns.
 
-    GPT-2, imported models and your own models get one conversation in each row, as do
+    The built-in GPT-2, your own models, and imported models that cannot keep the
+    conversations of a row apart, such as Mamba, get one conversation in each row. So do
     files too small to fill a packed batch. A `held_out` fraction takes at most 2,000
     conversations.
 

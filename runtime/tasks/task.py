@@ -42,6 +42,7 @@ from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import make_built_in_task
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.objective import make_objective
+from diamond.runtime.tasks.planned_dims import name_planned_dims
 from diamond.runtime.tasks.stages import make_stage_parts
 from diamond.runtime.tasks.targets import balance_classes
 from diamond.runtime.tasks.task_optimizer import expose_optimizer
@@ -112,7 +113,7 @@ def make_task(
         task = build_task(
             scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
         )
-        task = assign_dim_names(scheme, task)
+        task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
     task = expose_optimizer(task, scheme)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()

@@ -9,6 +9,8 @@ without names are replicated.
 scheme is loaded.
 """
 
+import math
+import re
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -218,12 +220,9 @@ def _check_any_sharded(
     """Requires an axis to shard at least one dim."""
     has_experts = isinstance(strategy, Expert)
     wanted = ("expert",) if has_experts else SHARDED_DIMS
-    dims = "expert, _, _" if has_experts else "embed, mlp"
     names = {name for param in params for name in resolve_dim_names(scheme, param)}
     if names.intersection(wanted):
         return
-    # Suggest a rule for a weight matrix rather than for a bias.
-    example = max(params, key=lambda param: len(param.shape)).path
     labels: tuple[PathLabel, ...] = (label_size(axis),)
     if scheme.shards:
         labels += ((("shards", "0"), "this rule names no sharded dim"),)
@@ -232,10 +231,32 @@ def _check_any_sharded(
         f"`{term_name(strategy)} over {axis.name}` shards nothing: no dim of the "
         f"model's parameters is named {join_words(wanted)}",
         ("parallelism", axis.name),
-        expected=f'rules such as `shard "{example}" ({dims})`',
-        help="add rules, or name the dims in the module with `nnx.with_partitioning`",
+        help=f"add rules to `parallelism`{_suggest_rule(params, axis, strategy)}, or "
+        "name the dims of a Flax module with `nnx.with_partitioning`",
         labels=labels,
     )
+
+
+def _suggest_rule(params: Sequence[NamedParameter], axis: Axis, strategy: Term) -> str:
+    """Returns words that show a valid rule for the model's largest weights, if any."""
+    # One rule can serve the same layer of all blocks, whose paths differ in a number.
+    patterns = {re.sub(r"\b\d+\b", "*", param.path) for param in params}
+    rules = []
+    for pattern in patterns | {param.path for param in params}:
+        shapes = [x.shape for x in params if fnmatchcase(x.path, pattern)]
+        if len(set(shapes)) != 1:
+            continue
+        shape = shapes[0]
+        if isinstance(strategy, Expert):
+            name, dims = "expert", [0] * (shape[:1] == (strategy.experts,))
+        else:
+            name, dims = "mlp", [i for i, n in enumerate(shape) if n % axis.size == 0]
+        if dims:
+            names = ["_"] * len(shape)
+            names[max(dims, key=shape.__getitem__)] = name
+            rule = f'shard "{pattern}" ({", ".join(names)})'
+            rules.append((len(shapes) * math.prod(shape), rule))
+    return f", such as `{max(rules)[1]}`" if rules else ""
 
 
 def _check_parameter(

@@ -196,13 +196,16 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
         log(warning)
-    # Several conversations share a row only with the built-in transformer, since no
-    # other model stops attention at a separator. Learned position embeddings rule it
-    # out, since they would not start anew with each conversation. So does differential
-    # privacy (`privacy`): it limits the influence of one conversation, but under
-    # packing one conversation's length decides which rows the others are in.
-    packs = config.pack and not options.is_private
-    packs = packs and isinstance(model, Transformer) and model.positions != "learned"
+    # Several conversations share a row only if the model stops attention at a
+    # separator, as the built-in transformer and most imported models do. The built-in
+    # one's learned position embeddings rule it out, since they would not start anew
+    # with each conversation. So does differential privacy (`privacy`): it limits the
+    # influence of one conversation, but under packing one conversation's length decides
+    # which rows the others are in.
+    packs = isinstance(model, Transformer) and model.positions != "learned"
+    packs = (
+        (folder.packs if folder else packs) and config.pack and not options.is_private
+    )
     sequences = source.list_sequences(train)
     rows = _pack(source, sequences, context * packs)
     # If the packed rows are too few for one batch, each conversation gets its own row.

@@ -17,6 +17,8 @@ import jax
 import jax.numpy as jnp
 from numpy.typing import NDArray
 
+from diamond.compiler.plan import EXPERT_DIM
+
 # A graph does not fix the width of its floats: `float` stands for the precision of the
 # run. Likewise, `int` stands for PyTorch's int64 and becomes JAX's default integer.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
@@ -31,6 +33,10 @@ ROLES = {
     "matrix": ("outputs", "inputs"),
     "transposed": ("inputs", "outputs"),
     "table": ("entries", "outputs"),
+    # A mixture stacks the tensors of its experts, and these roles name every dim.
+    "experts": (EXPERT_DIM, "outputs", "inputs"),
+    "transposed_experts": (EXPERT_DIM, "inputs", "outputs"),
+    "expert_biases": (EXPERT_DIM, "outputs"),
 }
 
 
@@ -118,6 +124,7 @@ class TensorSpec(NamedTuple):
         aliases: The other names of a tensor that several layers share.
         value: The initial value of a tensor of integers or booleans. It is None for
             floats, whose values are kept with the weights.
+        sharded_dim: The dim that tensor parallelism shards, if the model has a plan.
     """
 
     shape: tuple[int, ...]
@@ -125,6 +132,7 @@ class TensorSpec(NamedTuple):
     role: str = ""
     aliases: tuple[str, ...] = ()
     value: NDArray[Any] | None = None
+    sharded_dim: int | None = None
 
 
 @dataclass(frozen=True, eq=False, repr=False)

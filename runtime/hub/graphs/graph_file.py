@@ -103,7 +103,9 @@ def parse_model(data: bytes) -> GraphModel:
         raise ValueError(f"it is malformed: {error!a:.200}") from error
 
 
-def _read_tensor(shape: Any, kind: Any, role: Any, aliases: Any, value: Any) -> Any:
+def _read_tensor(
+    shape: Any, kind: Any, role: Any, aliases: Any, value: Any, sharded_dim: Any = None
+) -> Any:
     shape, array = _read_shape(shape), None if value is None else _read_array(*value)
     _require(kind in KINDS and role in ROLES, "a tensor is of an unknown kind")
     is_sound = kind != "constant"
@@ -112,7 +114,9 @@ def _read_tensor(shape: Any, kind: Any, role: Any, aliases: Any, value: Any) -> 
         is_sound &= kind == "constant" or (kind == "buffer" and not shape)
     _require(is_sound and (len(shape) > 1 or not role), "a tensor contradicts its kind")
     names = tuple(map(_read_name, _limit(aliases, MAX_LIST, "aliases")))
-    return TensorSpec(shape, kind, role, names, array)
+    is_dim = sharded_dim is None or check_count(sharded_dim) < len(shape)
+    _require(is_dim, "a tensor lacks its sharded dim")
+    return TensorSpec(shape, kind, role, names, array, sharded_dim)
 
 
 def _read_graph(

@@ -87,6 +87,12 @@ def _make_variable(spec: TensorSpec, value: Any) -> nnx.Variable[Any]:
     if spec.kind == "buffer":
         return nnx.BatchStat(value)
     dims: tuple[str, ...] = ROLES[spec.role] if spec.role or value.ndim == 2 else ()
-    dims += dims[-1:] * (value.ndim - 2)
+    dims += dims[-1:] * (value.ndim - len(dims))
     is_frozen = spec.kind == "frozen"
-    return nnx.Param(value, dims=dims, torch_role=spec.role, torch_frozen=is_frozen)
+    return nnx.Param(
+        value,
+        dims=dims,
+        torch_role=spec.role,
+        torch_frozen=is_frozen,
+        torch_sharded_dim=spec.sharded_dim,
+    )

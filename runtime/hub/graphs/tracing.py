@@ -27,6 +27,7 @@ from unittest import mock
 import torch
 from numpy.typing import NDArray
 
+from diamond.runtime.hub.graphs import torch_experts
 from diamond.runtime.hub.graphs.graph import (
     Graph,
     GraphModel,
@@ -36,6 +37,7 @@ from diamond.runtime.hub.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.hub.graphs.operators.table import find_call_problem, find_row
+from diamond.runtime.hub.graphs.tensor_plan import add_tensor_plan
 from diamond.runtime.hub.graphs.torch_blocks import MARK, expand_repeats, find_blocks
 from diamond.runtime.hub.graphs.torch_guards import guard_forward, list_tensors
 from diamond.runtime.hub.graphs.torch_state import export_call
@@ -62,6 +64,9 @@ def trace_model(
 
 def describe_tensors(module: Any) -> dict[str, TensorSpec]:
     """Describes a module's `state_dict`. A tied tensor goes by its first name."""
+    for layer in module.modules():
+        if getattr(layer, "is_quantized", False):
+            torch_experts.check_unquantized(layer.config.quantization_config)
     names: dict[Any, list[str]] = {}
     for name, tensor in list_tensors(module).items():
         if torch.nn.parameter.is_lazy(tensor):
@@ -77,15 +82,17 @@ def describe_tensors(module: Any) -> dict[str, TensorSpec]:
         elif isinstance(tensor, torch.nn.Parameter):
             kind = "parameter" if tensor.requires_grad else "frozen"
             path, _, last = name.rpartition(".")
-            role = _find_role(module.get_submodule(path)) if last == "weight" else ""
+            layer = module.get_submodule(path)
+            role = _find_role(layer) if last == "weight" else ""
+            role = role or torch_experts.find_expert_role(layer, last)
         specs[name] = TensorSpec(tuple(tensor.shape), kind, role, tuple(aliases), value)
-    return specs
+    return add_tensor_plan(module, specs)
 
 
-def read_weights(module: Any) -> dict[str, NDArray[Any]]:
-    """Returns copies of a module's float tensors by name, in at least fp32."""
+def read_weights(module: Any, copy: bool = True) -> dict[str, NDArray[Any]]:
+    """Returns a module's float tensors by name, in at least fp32, as copies or not."""
     tensors, specs = list_tensors(module), describe_tensors(module)
-    return {k: _to_numpy(tensors[k]) for k, x in specs.items() if x.value is None}
+    return {k: _to_numpy(tensors[k], copy) for k, x in specs.items() if x.value is None}
 
 
 def _find_role(layer: Any) -> str:
@@ -99,11 +106,12 @@ def _find_role(layer: Any) -> str:
     return "transposed" if type(layer).__name__ == "Conv1D" else ""
 
 
-def _to_numpy(tensor: Any) -> Any:
+def _to_numpy(tensor: Any, copy: bool = True) -> Any:
     if tensor.dtype == torch.int64 and (tensor != tensor.int()).any():
         raise ValueError("a tensor has integers beyond 32 bits: use smaller ones")
     is_narrow = tensor.is_floating_point() and tensor.dtype.itemsize < 4
-    return (tensor.float() if is_narrow else tensor).numpy(force=True).copy()
+    array = (tensor.float() if is_narrow else tensor).numpy(force=True)
+    return array.copy() if copy else array
 
 
 def trace(
@@ -205,7 +213,10 @@ def _export(
 
     class Call(torch.nn.Module):  # type: ignore[misc]
         def forward(self, tensors: list[Any]) -> Any:
-            with guard_forward(module, originals, is_training):
+            with (
+                guard_forward(module, originals, is_training),
+                torch_experts.replace_experts(),
+            ):
                 return tuple(function(*tensors))
 
     call = Call()

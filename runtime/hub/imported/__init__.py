@@ -3,7 +3,8 @@
 The folder holds a model's graph of operators, its weights, and a description of the
 inputs that it takes. To write one, `library_models.py` loads a model with
 `transformers` or timm. `importing.py` then traces it, and checks the graph against the
-original.
+original. `packing.py` lets a language model read several documents in one row, and
+`router_ties.py` keeps rounding in a mixture's routers out of the check.
 
 To train from one, `open.py` checks the folder and returns the model of `model.py`.
 `folder.py` reads the folder's files, which may come from anywhere and are not trusted.

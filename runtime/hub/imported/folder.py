@@ -23,6 +23,7 @@ from diamond.runtime.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.system.notes import as_warning
 
 # A listing maps the name of each file to its size and its SHA-256.
 Listing = Mapping[str, tuple[int, str]]
@@ -46,6 +47,7 @@ class ModelFolder(NamedTuple):
         labels: The names of the outputs, if the model has kept a head that names them.
             Classes of these names keep their outputs. A folder of format 1 has none,
             so that its runs go on numbering their classes in sorted order.
+        packs: Whether the graph keeps the documents of a row apart (`packing.py`).
     """
 
     path: Path
@@ -56,6 +58,7 @@ class ModelFolder(NamedTuple):
     length: int = 0
     framing: Framing | None = None
     labels: tuple[str, ...] = ()
+    packs: bool = False
 
     def read_files(self, names: Iterable[str]) -> dict[str, bytes]:
         """Returns the contents of the named files, and skips any that are absent."""
@@ -112,7 +115,9 @@ def read_folder(path: Path) -> ModelFolder:
         _check(int, len(folder.labels), (0, folder.classes))
         if "text" in top or folder.task == "language":
             length = _check(int, top["text"]["length"], range(1, 2**20 + 1))
-            return folder._replace(length=length)
+            return folder._replace(
+                length=length, packs=top["text"].get("packs") is True
+            )
         return folder._replace(framing=_parse_framing(top["image"], folder.library))
 
 
@@ -165,6 +170,12 @@ def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
         options = replace(options, framing=framing, head_labels=folder.labels)
     elif folder:
         folder.check_source("text")
+        if config.separator and not folder.packs:
+            warning = as_warning(
+                f"{folder.path} reads across the `separator`, from one document into "
+                "the next: if its import did not warn of that, import the model again"
+            )
+            options.log(warning)
         own = str(folder.path.relative_to(options.root) / "tokenizer.json")
         context = config.context or folder.length
         config = replace(config, tokenizer=config.tokenizer or own, context=context)

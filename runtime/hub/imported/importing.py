@@ -163,6 +163,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
 
     from diamond.runtime.hub.graphs import tracing
     from diamond.runtime.hub.imported.library_models import load_model
+    from diamond.runtime.hub.imported.router_ties import Selections
 
     # A fixed seed gives everyone who imports this model the same random weights in a
     # new output layer, and so the same digest of the folder, by which a site's policy
@@ -174,7 +175,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
         (to / name).rename(folder / f"{name}.unused")
     if preprocessing["new"]:
         log(f"initialized anew: {format_names(preprocessing['new'])}")
-    with torch.no_grad():
+    with torch.no_grad(), Selections() as selections:
         model.eval()
         expected = call(torch.tensor(x)).numpy()
     inputs = [describe_array(x[:2])]
@@ -186,7 +187,13 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     preprocessing["blocks"] = {"count": count, "obstacle": find_stage_obstacle(traced)}
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
-    safetensors.write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
+    # The weights are written without a copy, and freed before the graph runs, so that
+    # memory holds them only once.
+    weights = tracing.read_weights(model, copy=False)
+    safetensors.write_tensors(to / SINGLE_FILE, weights, METADATA)
+    weights.clear()
+    for parameter in model.parameters():
+        parameter.data = parameter.new_empty(0)
 
     opened = open_imported(Scheme("a", imported.Imported(".")), to)
     assert opened is not None
@@ -194,7 +201,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     tensors = {k: x.value for k, x in stored.tensors.items()}
     tensors |= safetensors.read_tensors(to)
     _run_pieces(stored, "train", x, tensors, run_graph.eval_shape)
-    with jax.default_matmul_precision("highest"):
+    with jax.default_matmul_precision("highest"), selections.follow():
         logits = _run_pieces(stored, "eval", x, tensors, run_graph)
     difference = np.abs(np.asarray(logits) - expected).max()
     finding = f"the graph's logits differ from PyTorch's by {difference:.1e}"

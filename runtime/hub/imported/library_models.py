@@ -20,6 +20,8 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.hub.graphs.torch_experts import check_unquantized
+from diamond.runtime.hub.imported.packing import add_packing
 from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
 from diamond.runtime.system.notes import as_warning
 
@@ -58,8 +60,7 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
             new output layer, `size` of an image's side, and `length` in tokens.
     """
     config = json.loads((folder / CONFIG).read_bytes())
-    if config.get("quantization_config"):
-        raise ValueError("it is quantized: use the original weights")
+    check_unquantized(config.get("quantization_config"))
     library = "timm" if "architecture" in config else "transformers"
     load = _load_timm if library == "timm" else _load_transformers
     model, task, new, feed = load(folder, to, log, sizes)
@@ -162,6 +163,7 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     else:
         processor = hf.AutoTokenizer.from_pretrained(folder, **LOCAL)
         feed = _feed_tokens(model, processor, sizes.get("length"), task)
+        feed = add_packing(model, feed, log) if task == "language" else feed
     model.config.architectures = [type(model).__name__]
     model.config.save_pretrained(to)
     processor.save_pretrained(to)

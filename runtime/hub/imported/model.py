@@ -6,7 +6,7 @@ builds a training task treats both alike.
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flax import nnx
 
@@ -16,6 +16,7 @@ from diamond.runtime.data.dataset import Dataset, fold_name, format_value
 from diamond.runtime.hub.graphs.graph import GraphModel
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.folder import Listing, ModelFolder, digest_model
+from diamond.runtime.hub.imported.packing import set_separator
 from diamond.runtime.tasks.user_code.user_parts import StoredModel
 
 
@@ -42,6 +43,13 @@ class ImportedModel(StoredModel):
     def __call__(self, rngs: nnx.Rngs) -> GraphModule:
         """Builds the module."""
         return GraphModule(self.graph_model, rngs)
+
+    def fit_data(self, data: Dataset | None) -> "ImportedModel":
+        """Returns the model with attention that stops at the data's separator."""
+        separator = getattr(data, "separator", None)
+        if separator is None or not self.about.packs:
+            return self
+        return replace(self, graph_model=set_separator(self.graph_model, separator))
 
     def describe(self) -> str:
         """Returns the digest of the model's files."""

@@ -47,7 +47,7 @@ def find_matrix(
     is_hidden = set(modules).isdisjoint(_HEADS) and set(dims).isdisjoint(_TABLE_DIMS)
     if len(axes) < 2 or name == "bias" or not is_hidden:
         return None
-    if dims[:2] == ("outputs", "inputs"):  # PyTorch's layout
+    if [dims[axis] for axis in axes[:2]] == ["outputs", "inputs"]:  # PyTorch's layout
         is_head = path.startswith(_TORCH_HEADS)
         return None if is_head else MuonDimensionNumbers(axes[1:], axes[:1])
     # Heads are outputs, with the dims within them, unless the inputs begin with them.

@@ -56,6 +56,10 @@ class StoredModel(abc.ABC):
         """Returns the text by which a checkpoint recognizes the model."""
 
     @abc.abstractmethod
+    def fit_data(self, data: Dataset | None) -> Any:
+        """Returns the model as it must be to train on this data."""
+
+    @abc.abstractmethod
     def check_outputs(self, data: Dataset, loss: Loss) -> None:
         """Raises `ValueError` unless the model has the outputs that the data needs."""
 
@@ -126,7 +130,12 @@ class UserParts:
                 "`forward` gives `metrics` the outputs of a model with a user-defined "
                 "`loss`: pass both, or omit it"
             )
-        build = functools.partial(make_task, data=data, model=self.model, shapes=shapes)
+        model = (
+            self.model.fit_data(data)
+            if isinstance(self.model, StoredModel)
+            else self.model
+        )
+        build = functools.partial(make_task, data=data, model=model, shapes=shapes)
         if self.model is None and not {"x", "y"} <= shapes.keys():
             raise ValueError(
                 f"a built-in model needs the arrays `x` and `y`, but a batch has "

@@ -80,6 +80,23 @@ def test_a_model_without_names_is_cut_nowhere() -> None:
     assert found_in(laid(), NamedParameter("up/kernel", (8, 8), ("embed", "mlp"))) == []
 
 
+@pytest.mark.parametrize(
+    ("shapes", "rule"),
+    [
+        (
+            {"table": (99, 7), "0/up/w": (16, 8), "1/up/w": (16, 8), "head": (24, 8)},
+            'shard "*/up/w" (mlp, _)',
+        ),
+        ({"0/w": (6, 8, 3, 3), "1/w": (6,)}, 'shard "0/w" (_, mlp, _, _)'),
+    ],
+)
+def test_the_refusal_shows_a_rule_that_can_be_copied(shapes, rule) -> None:
+    params = [NamedParameter(*item) for item in shapes.items()]
+    [finding] = found_in(laid(), *params)
+    assert f"`{rule}`" in finding.help
+    assert found_in(laid(rule), *params) == []
+
+
 def test_rules_that_cut_nothing_are_refused() -> None:
     tensors = (
         NamedParameter("up/kernel", (8, 8), ("in", "out")),

@@ -9,6 +9,7 @@ gradients as well as its values.
 from diamond.runtime.hub.graphs.operators import convolutions as convolutions
 from diamond.runtime.hub.graphs.operators import draws as draws
 from diamond.runtime.hub.graphs.operators import elementwise as elementwise
+from diamond.runtime.hub.graphs.operators import experts as experts
 from diamond.runtime.hub.graphs.operators import indexing as indexing
 from diamond.runtime.hub.graphs.operators import norms as norms
 from diamond.runtime.hub.graphs.operators import pools as pools

@@ -29,7 +29,8 @@ R = TypeVar("R", bound=Row)
 OPERATORS: dict[str, Row] = {}
 SUPPLIED = ("draw", "axes")
 PRODUCTS = frozenset(
-    ("addmm", "bmm", "convolution", "linear", "mm", "scaled_dot_product_attention")
+    {"addmm", "bmm", "convolution", "expert_linear", "linear", "mm"}
+    | {"scaled_dot_product_attention"}
 )
 
 

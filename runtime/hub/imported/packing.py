@@ -1,0 +1,85 @@
+"""Lets an imported language model read several documents in one row of tokens.
+
+`transformers` stops attention wherever the positions that it is given start again at 0.
+So the graph computes those positions from its input, in which a negative number ends a
+document. That covers packed conversations, which end with -1, and padding. A text's
+documents end with a token that only a run knows, so the graph also compares its input
+with a placeholder, which `set_separator` replaces with that token.
+
+Some models carry a state from token to token, as Mamba does, or ignore the positions.
+The import therefore tests each model, and one that fails keeps a graph without packing.
+"""
+
+import functools
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.hub.graphs.graph import GraphModel, Node, Ref
+from diamond.runtime.system.notes import as_warning
+
+NO_SEPARATOR = -1
+# In a packed row, a document's logits may differ from those that it has alone by this
+# fraction of the largest logit.
+TOLERANCE = 1e-4
+
+
+def add_packing(model: Any, feed: Any, log: LogFn) -> Any:
+    """Returns a language model's `Feed` for packed rows, or else `feed` as it is."""
+    import torch
+
+    entry, _, x, data = feed
+
+    def call(x: Any) -> Any:
+        ends = ((x < 0) | (x == NO_SEPARATOR)).long()
+        # A separator belongs to the document that it ends.
+        documents = ends.cumsum(1) - ends
+        starts = (documents[:, None, :] < documents[:, :, None]).sum(2)
+        positions = torch.arange(x.shape[1]) - starts
+        return model(x.clamp(min=0), position_ids=positions, use_cache=False).logits
+
+    # The first example gets two documents. The second of them starts at an odd place,
+    # which reveals a model that groups its tokens by their places in the row.
+    packed, start = x.copy(), x.shape[1] // 3 | 1
+    packed[0, start - 1] = -1
+    with torch.no_grad():
+        if _separates(model, call, torch.tensor(packed[:1]), start):
+            return {"text": entry["text"] | {"packs": True}}, call, packed, data
+    warning = as_warning(
+        f"`{type(model).__name__}` cannot keep the documents of a row apart, so each "
+        "conversation will get a row of its own, and a `separator` will mask nothing"
+    )
+    log(warning)
+    return feed
+
+
+def _separates(model: Any, call: Callable[[Any], Any], row: Any, start: int) -> bool:
+    """Returns whether the document from `start` on has the logits that it has alone."""
+    try:
+        alone = model(row[:, start:], use_cache=False).logits[0]
+        errors = (call(row)[0, start:] - alone).abs().amax(1) / alone.abs().max()
+    except Exception:  # A model without positions may refuse them in any way.
+        return False
+    # A state that leaks changes at least the first tokens, and a wrong position changes
+    # most. Single later tokens may differ because a router was close to a tie.
+    return bool(max(errors[:4].max(), np.median(errors)) <= TOLERANCE)
+
+
+# JAX caches traces by the identity of a graph, so equal calls return the same object.
+@functools.lru_cache(maxsize=2)
+def set_separator(model: GraphModel, separator: int) -> GraphModel:
+    """Returns a model whose graphs end a document at the token `separator` too."""
+    placeholder = "eq.Scalar", {"x": Ref("input", 0), "other": NO_SEPARATOR}
+
+    def fill(node: Node) -> Node:
+        if node[:2] != placeholder:
+            return node
+        return node._replace(args={**node.args, "other": separator})
+
+    graphs = {
+        k: replace(x, nodes=[*map(fill, x.nodes)]) for k, x in model.graphs.items()
+    }
+    return replace(model, graphs=graphs)
