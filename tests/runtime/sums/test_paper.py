@@ -305,3 +305,27 @@ def test_a_served_run_at_three_sites(tmp_path, monkeypatch, rows, is_masked):
     sent = summarize_audit(study.site_dir(0))["sent"].values()
     num_sums = int(re.search(r"([\d,]+) sums over", study.shown[0])[1].replace(",", ""))
     assert sum(kind["bytes"] for kind in sent) > result.steps * 8 * num_sums
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+@pytest.mark.parametrize("sites", [1, 3])
+def test_a_run_with_weights_and_an_offset(tmp_path, monkeypatch, sites):
+    model = """cox {
+      terms = [log(column = crp), interaction(columns = [arm, age])]
+      crude = true; proportionality = identity; errors = robust
+    }"""
+    text, run = (
+        write_study(model, "weight = share; offset = known", sites),
+        tmp_path / "run",
+    )
+    if sites == 1:
+        write_cohort(tmp_path / "site0.csv", COHORT)
+        train(tmp_path, text)
+    else:
+        study = Consortium(tmp_path, text, monkeypatch)
+        for site in range(sites):
+            write_cohort(tmp_path / f"site{site}" / f"site{site}.csv", COHORT, site)
+        study.train(Policy(rows=5))
+        run = study.run_dir
+    assert_cox(lambda name: diamond.tabulate(run, name), sites, True, "identity")
