@@ -91,7 +91,7 @@ class LossTerms:
         A count that this graph lacks gets a term of 0.
         """
         sums = [self._project(output, count, counts) for count in counts]
-        weights = [self._counts.get(count, 0.0) for count in counts]
+        weights: list[Any] = [self._counts.get(count, 0.0) for count in counts]
         terms = tuple(map(Mean, sums, weights))
         return MeanSum(terms, self._project(output, None, counts))
 
@@ -107,7 +107,7 @@ class LossTerms:
     def _read(self, ref: Any) -> _Value:
         match ref:
             case Ref("node", index):
-                return self._values[index]
+                return self._values[int(index)]
             case Ref("constant", index):
                 return _Value(formula=hash(self._graph.constants[index].tobytes()))
             case Ref("input", _):

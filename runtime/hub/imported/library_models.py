@@ -75,7 +75,7 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
 def _list_labels(model: Any, config: dict[str, Any]) -> list[str]:
     """Returns the names of a classifier's outputs, or nothing if it has none."""
     if "architecture" in config:  # timm may also store a dict, with gaps.
-        names = config.get("label_names")
+        names = config.get("label_names") or []
         is_whole = isinstance(names, list) and len(names) == model.num_classes
         return [*map(str, names)] if is_whole else []
     names = [str(name) for _, name in sorted(model.config.id2label.items())]
