@@ -4,8 +4,8 @@ Every canary has a parameter of its own, and a gradient far beyond the clip. A c
 decides whether its row is blank. Half of the canaries choose a threshold on the final
 parameters, and on the others Clopper and Pearson's intervals give the bound.
 
-In a second audit, a canary is a person with 30 rows of a table. The same scheme is
-trained with the person as its unit, and with the row.
+In a second audit, a canary is a person with 30 rows of a table. The same table is
+trained on with the person as its unit, and with the row.
 """
 
 import tempfile
@@ -74,7 +74,7 @@ def audit_persons(unit: str) -> float:
         "visits.csv",
         target="outcome",
         inputs=("index", "is_planted"),
-        group="patient",
+        group="patient" if unit == "person" else None,
         batch=NUM_CANARIES // 2,
         held_out=0,
     )

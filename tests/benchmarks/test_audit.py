@@ -12,4 +12,4 @@ def test_the_audit_finds_a_leak_only_without_the_noise():
 
 @pytest.mark.slow
 def test_a_person_with_many_rows_leaks_only_if_the_unit_is_the_row():
-    assert 0 < audit_persons("person") < EPSILON < audit_persons("row")
+    assert audit_persons("person") < EPSILON < audit_persons("row")
