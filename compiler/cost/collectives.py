@@ -14,15 +14,16 @@ from diamond.compiler.plan.transports import (
 
 # gloo and TCP run on one thread of the host, like the start of a step, so that is the
 # unit of their processor time. `benchmarks/prediction/host_time.py` measured it for
-# each kind of collective, and for the bytes, on 2 and 4 hosts.
+# each kind of collective, and for the bytes, on 2 and 4 hosts with `--unlimited`. A
+# link that `tc` shapes takes the processor over twice as long for each byte.
 _STARTS = {
-    "all-reduce": 2.2,
-    "all-gather": 1.6,
-    "all-to-all": 1.4,
-    "reduce-scatter": 4.5,
-    "collective-permute": 1.3,
+    "all-reduce": 0.9,
+    "all-gather": 0.6,
+    "all-to-all": 1.0,
+    "reduce-scatter": 1.9,
+    "collective-permute": 0.6,
 }
-_BYTES_PER_START = 200_000
+_BYTES_PER_START = 1_000_000
 
 
 class HostTime(NamedTuple):
