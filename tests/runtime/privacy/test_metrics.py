@@ -20,7 +20,6 @@ from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.privacy import metrics
 from diamond.runtime.privacy.ledger import read_ledger
 from diamond.runtime.privacy.metrics import add_noise, measure_units
-from diamond.runtime.reports.run import report_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.evaluation.site_metrics import average_sums
 from tests.helpers.private import open_private, write_private
@@ -96,6 +95,8 @@ def test_a_held_out_file_may_have_the_training_rows():
 @pytest.mark.slow
 @pytest.mark.parametrize(("masked", "policy"), [("false", None), ("true", POLICY)])
 def test_only_noisy_metrics_leave_a_site(tmp_path, monkeypatch, masked, policy):
+    from diamond.runtime.reports.run import report_run  # It needs matplotlib.
+
     sent, send = [], MeteredLink.send
     monkeypatch.setattr(MeteredLink, "send", lambda *x: sent.append(x[1]) or send(*x))
     # A fixed noise of a tenth of its deviation tells the noisy metrics from the exact.
