@@ -27,7 +27,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     lift_blocks,
     lower_blocks,
 )
-from diamond.compiler.parallelism.zero_gather import are_blocks_alike, are_blocks_layers
+from diamond.compiler.parallelism.zero_gather import are_blocks_alike
 from diamond.compiler.step.local_loss import Loss
 from diamond.compiler.step.model_variables import Variables, join_trees
 from diamond.compiler.step.replica_gradient import ShardedModel
@@ -40,7 +40,7 @@ from diamond.compiler.step.task import (
     make_zeros,
 )
 from diamond.compiler.step.weighted_loss import divide_logged_means
-from diamond.dsl.legality.layers import get_layer_name
+from diamond.dsl.legality.layers import find_layer_problem, get_layer_name
 
 Tree = Any
 
@@ -198,10 +198,8 @@ def make_section_loss(
 
 def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> None:
     use = model.task.block_use
-    if use.obstacle:
-        raise NoSectionsError(use.obstacle)
-    if not are_blocks_layers(use.path):
-        raise NoSectionsError(f"the name of their list, `{use.path}`, has a digit")
+    if reason := use.obstacle or find_layer_problem(use.path):
+        raise NoSectionsError(reason)
     if not are_blocks_alike(model.tensors, use.path):
         raise NoSectionsError("the optimizer freezes them differently")
     if model.task.gathers_batch:

@@ -28,7 +28,6 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 )
 from diamond.compiler.parallelism.zero import ZeroGroup
 from diamond.compiler.plan import TensorSpec
-from diamond.dsl.legality.layers import get_layer_name
 
 
 def are_blocks_alike(tensors: Sequence[TensorSpec], blocks_path: str = BLOCKS) -> bool:
@@ -39,14 +38,6 @@ def are_blocks_alike(tensors: Sequence[TensorSpec], blocks_path: str = BLOCKS) -
             index, _, path = tensor.path[len(blocks_path) + 1 :].partition("/")
             blocks[index].append(replace(tensor, path=path))
     return len(set(map(tuple, blocks.values()))) <= 1
-
-
-def are_blocks_layers(blocks_path: str) -> bool:
-    """Whether each block is a layer, the unit that ZeRO gathers and `offload` fetches.
-
-    A layer's name ends with the first part that has a digit, so `gpt2/h/0` is none.
-    """
-    return get_layer_name(f"{blocks_path}/0") == f"{blocks_path}/0"
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,6 @@ from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_
 from diamond.compiler.parallelism.zero_gather import (
     ZeroGather,
     are_blocks_alike,
-    are_blocks_layers,
 )
 from diamond.compiler.plan import (
     MeshAxis,
@@ -74,6 +73,7 @@ from diamond.compiler.step.task import (
 )
 from diamond.compiler.step.weighted_loss import add_weight_factor, divide_logged_means
 from diamond.dsl import vocabulary
+from diamond.dsl.legality.layers import find_layer_problem
 
 Residuals = dict[str, Any]
 PipelineFn = Callable[[Params, Variables, Batch], tuple[Any, Params, Variables]]
@@ -146,7 +146,7 @@ class ShardedModel:
         """Whether ZeRO gathers each block's parameters inside the loop over blocks."""
         use = self.task.block_use
         is_looped = use.is_deep and not use.obstacle and self._are_blocks_alike
-        is_looped = is_looped and are_blocks_layers(use.path)
+        is_looped = is_looped and not find_layer_problem(use.path)
         return is_looped and self.zero is not None and self.zero.stage == 3
 
     def to_owned(self, params: Params) -> Params:

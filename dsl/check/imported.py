@@ -5,6 +5,7 @@ checking stays instant, only the small `preprocessing.json` is read. It says wha
 import has found out about the model's repeated layers, its *blocks*.
 """
 
+import contextlib
 import json
 import os
 import shlex
@@ -15,6 +16,7 @@ from pathlib import Path
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, SchemePath
+from diamond.dsl.legality.layers import find_layer_problem
 from diamond.dsl.legality.parallelism.pipeline import check_depth
 from diamond.dsl.legality.parallelism.pipeline_module import (
     check_own_depth,
@@ -100,43 +102,33 @@ def check_has_blocks(scheme: Scheme, name: str, is_imported: bool) -> Iterator[F
         )
 
 
-def _read_blocks(path: Path) -> tuple[int, str] | None:
-    """Returns the number of blocks, and why they cannot run one at a time, if so.
+def _read_blocks(file: Path) -> tuple[int, str, str] | None:
+    """Returns the blocks' number, their path, and why they cannot run one at a time.
 
     The result is None for a file that cannot be read, which a run will report.
     """
-    try:
-        if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES[path.name]:
-            return None
-        blocks = json.loads(path.read_bytes()).get("blocks", {})
-        return int(blocks.get("count", 0)), ascii(blocks.get("obstacle", ""))[1:-1][
-            :200
-        ]
-    except (
-        OSError,
-        ValueError,
-        TypeError,
-        AttributeError,
-        RecursionError,
-        OverflowError,
-    ):
-        return None
+    errors = OSError, ValueError, TypeError, AttributeError, RuntimeError, OverflowError
+    with contextlib.suppress(*errors):
+        if file.is_file() and file.stat().st_size <= MAX_FILE_BYTES[file.name]:
+            blocks = json.loads(file.read_bytes()).get("blocks", {})
+            # The folder is not trusted, and its texts are printed.
+            path, why = (ascii(blocks.get(x, ""))[1:-1] for x in ("path", "obstacle"))
+            return int(blocks.get("count", 0)), path[:200], why[:200]
+    return None
 
 
 def _check_blocks(
-    scheme: Scheme, name: str, count: int, obstacle: str
+    scheme: Scheme, name: str, count: int, path: str, obstacle: str
 ) -> Iterator[Finding]:
+    """Refuses the settings that the blocks of an imported model do not allow."""
     if count < 1:
         yield from check_has_blocks(scheme, name, is_imported=True)
         return
-    if obstacle and scheme.train.offload == "parameters":
-        message = (
-            f"`offload = parameters` runs the blocks one at a time, but {obstacle}"
-        )
-        advice = "use `offload = optimizer`"
-        yield Finding(
-            "D123", message, ("train", "offload"), help=advice, is_unbuilt=True
-        )
+    reason = obstacle or find_layer_problem(path)
+    if reason and scheme.train.offload == "parameters":
+        message = f"`offload = parameters` runs the blocks one at a time, but {reason}"
+        place, advice = ("train", "offload"), "use `offload = optimizer`"
+        yield Finding("D123", message, place, help=advice, is_unbuilt=True)
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         if obstacle:
             yield report_uncut(axis, obstacle)

@@ -46,6 +46,21 @@ def get_layer_name(path: str) -> str:
     return names[0]
 
 
+def find_layer_problem(blocks_path: str) -> str:
+    """Returns why the blocks at a path are not one layer each, or "" if they are.
+
+    ZeRO gathers whole layers and `offload` fetches them, so neither can take such
+    blocks one at a time.
+
+    Example:
+        >>> find_layer_problem("gpt2/h")
+        'the name of their list, `gpt2/h`, has a digit'
+    """
+    if get_layer_name(f"{blocks_path}/0") == f"{blocks_path}/0":
+        return ""
+    return f"the name of their list, `{blocks_path}`, has a digit"
+
+
 class LayerCount(NamedTuple):
     """The layers of a built-in model, which are the units that fragments consist of.
 

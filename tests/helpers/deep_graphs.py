@@ -13,7 +13,7 @@ from diamond.runtime.hub.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.hub.graphs.graph_file import format_model
-from diamond.runtime.hub.graphs.pieces import find_stage_obstacle
+from diamond.runtime.hub.graphs.pieces import describe_blocks
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.imported import write_model
 
@@ -82,8 +82,7 @@ def write_deep_model(folder, model):
     write_model(folder, classes=10, channels=1)
     about = json.loads((folder / "preprocessing.json").read_text()) | {"new": []}
     if model.blocks:
-        blocks = {"count": len(model.blocks), "obstacle": find_stage_obstacle(model)}
-        about |= {"format": 2, "blocks": blocks}
+        about |= {"format": 2, "blocks": describe_blocks(model)}
     (folder / "preprocessing.json").write_text(json.dumps(about))
     (folder / "graph.json").write_bytes(format_model(model))
     write_tensors(folder / "model.safetensors", draw_weights(model))

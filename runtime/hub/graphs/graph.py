@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from numpy.typing import NDArray
 
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import EXPERT_DIM
 
 # A graph does not fix the width of its floats: `float` stands for the precision of the
@@ -160,7 +161,7 @@ class GraphModel:
             is_whole = names == [f"{path}.{index}" for index in range(len(keys))]
             # While the blocks run one at a time, Diamond keeps them under the name
             # `blocks`, which nothing else in the model may then have.
-            if is_whole and (path == "blocks" or not self.list_shapes("blocks")):
+            if is_whole and (path == BLOCKS or not self.list_shapes(BLOCKS)):
                 sizes[*names,] = sum(math.prod(x[0]) for x in inside.values())
         return sizes.most_common(1)[0][0] if sizes else ()
 
@@ -169,6 +170,12 @@ class GraphModel:
         """The names of the tensors outside the blocks."""
         prefixes = tuple(f"{block}." for block in self.blocks)
         return tuple(name for name in self.tensors if not name.startswith(prefixes))
+
+    def locate_blocks(self) -> tuple[str, int]:
+        """Returns the path and number of the main blocks, or else counts all blocks."""
+        if main := self.main_blocks:
+            return main[0].rpartition(".")[0].replace(".", "/"), len(main)
+        return BLOCKS, len(self.blocks)
 
     def list_shapes(self, layer: str) -> dict[str, tuple[Any, ...]]:
         """Returns the shape and the role of a layer's tensors, by their names in it."""

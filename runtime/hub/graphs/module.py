@@ -10,7 +10,6 @@ from typing import Any
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.runtime.hub.graphs.block_calls import GraphCall
 from diamond.runtime.hub.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
 from diamond.runtime.models.sharded_layers import PoolsVariables
@@ -71,9 +70,7 @@ class GraphModule(PoolsVariables):
 
     def locate_blocks(self) -> tuple[str, int]:
         """Returns the path of the main list of blocks, and their number."""
-        if main := self.graph_model.main_blocks:
-            return main[0].rpartition(".")[0].replace(".", "/"), len(main)
-        return BLOCKS, len(self.graph_model.blocks)
+        return self.graph_model.locate_blocks()
 
 
 def _attach(layer: nnx.Module, part: str, value: Any, name: str) -> None:

@@ -239,11 +239,16 @@ def _make_piece(
     return Piece(code, block, tensors, (*reads,), (*writes,), (*indices,), frozenset())
 
 
+def describe_blocks(model: GraphModel) -> dict[str, Any]:
+    """Returns what an import stores of the blocks, so that `check` reads no graph."""
+    path, count = model.locate_blocks()
+    return {"count": count, "path": path, "obstacle": find_stage_obstacle(model)}
+
+
 def find_stage_obstacle(model: GraphModel) -> str:
     """Returns why a stored model's blocks cannot run one at a time, or "" if they can.
 
-    The stages of a pipeline and `offload = parameters` need that. An import stores the
-    answer, so that `diamondc check` can give it without reading the graphs.
+    The stages of a pipeline and `offload = parameters` need that.
     """
     for graph in model.graphs.values():
         steps, obstacle = cut_graph(model, graph)

@@ -34,7 +34,7 @@ from diamond.runtime.failures import SetupError, as_data_error, format_reason
 from diamond.runtime.hub.graphs.graph import GraphModel, Input, Ref, describe_array
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.interpreter import run_graph
-from diamond.runtime.hub.graphs.pieces import cut_pieces, find_stage_obstacle
+from diamond.runtime.hub.graphs.pieces import cut_pieces, describe_blocks
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.hub.pretrained.hugging_face import (
@@ -183,8 +183,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
     preprocessing |= {"format": imported.FORMAT, "classes": expected.shape[-1], **entry}
-    count = len(traced.main_blocks or traced.blocks)
-    preprocessing["blocks"] = {"count": count, "obstacle": find_stage_obstacle(traced)}
+    preprocessing["blocks"] = describe_blocks(traced)
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
     # The weights are written without a copy, and freed before the graph runs, so that
