@@ -128,7 +128,7 @@ class GraphCall:
                     else _choose(index, [each.reads[at] for each in alike], self._read)
                     for at in range(len(piece.reads))
                 ]
-                indices = jnp.asarray(np.int32([each.indices for each in alike]))[index]
+                indices = jnp.asarray(np.array([p.indices for p in alike], "i4"))[index]
                 tensors = self._read_tensors(layer, piece.block, piece.tensors)
                 return self._compute(piece, inputs, tensors, indices)
 

@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.checkpoints import CheckpointStore, identity, manifest, stacks
@@ -252,7 +253,7 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
     """
     digests = session.data.fingerprint.digests
     meta = identity.describe_run(session.scheme, layout, digests, session.user_parts)
-    if (path := session.task.block_use.path) != stacks.BLOCKS:
+    if (path := session.task.block_use.path) != BLOCKS:
         meta[stacks.PATH_KEY] = path
     return meta
 
