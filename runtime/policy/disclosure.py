@@ -88,7 +88,7 @@ def describe_statistics(
             lines += _describe_profile(config, layout, masked)
         lines.append(
             "the kind and the column of each doubt about the table, without any value"
-            + ", and none about its rows" * bool(scheme.train.privacy)
+            + ", and nothing new of its rows" * bool(scheme.train.privacy)
         )
         for name, values in zip(layout.categories, stats.categories, strict=True):
             lines.append(f"of {_quote(name)}, {_list_names(values, 'value')}")

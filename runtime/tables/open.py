@@ -319,7 +319,9 @@ class ScannedTable(NamedTuple):
         # The dates of a follow-up may have names that only this site knows.
         keys = [key for key in keys if key[1] not in (self.config.follow_up or ())]
         if self.options.is_private:
-            keys = [key for key in keys if key[0] in KINDS_WITHOUT_ROWS]
+            # The scan has told already which of the scheme's values the site lacks.
+            told = {doubt.key for doubt in self.unmatched.values()}
+            keys = [key for key in keys if key[0] in KINDS_WITHOUT_ROWS or key in told]
         return [(None, *key) for key in keys[:MAX_DOUBTS]]
 
     @property

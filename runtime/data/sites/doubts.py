@@ -32,6 +32,7 @@ Told = tuple[int | None, str, str]
 # Each sentence follows "at site N, ", and has the column's name in place of `{}`.
 SENTENCES = {
     "unmatched": "no row has a value that the scheme names in {}",
+    "unlisted": "{} has values beyond those in `known`, which were replaced",
     "alike": "{} has values that look alike but count as different",
     "missing_word": "a word in {} that may mean missing counts as a name",
     "labelled": "{} is read as numbers, of which some have a label that may mark a gap",

@@ -160,8 +160,8 @@ def choose_rows(
         listing += ", and in further columns" * (len(gaps) > 5)
         text += f", {count:,} left out for missing values ({listing})"
     if not count_rows(kept).any():
-        causes = [*find_unmatched(cohort, (), log).values()]
-        raise DataError(causes[0].message if causes else f"no row is left: {text}")
+        causes = [x.message for x in find_unmatched(cohort, (), log).values()]
+        raise DataError(causes[0] if causes else f"no row is left: {text}")
     if left_out:
         log(as_warning(text) if gaps and config.missing != "drop" else text)
     return [x for x in kept if x.num_rows], cohort._replace(

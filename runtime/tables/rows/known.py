@@ -5,7 +5,7 @@ out the rows beyond a range. Both reveal something of single rows, which no nois
 differential privacy covers: a rare value adds an input to the model, and the rows that
 are left out are counted. With `known`, the scheme decides instead, and every row stays.
 A value that the scheme does not list counts as `other`, and a number beyond its range
-counts as the nearest end. Only the site's own user is told of such rows.
+counts as the nearest end. Under privacy, only the site's own user is told of such rows.
 """
 
 from collections.abc import Sequence
@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import format_value
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.sites.doubts import as_doubt
 from diamond.runtime.failures import DataError
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.files.columns import Floats
@@ -94,19 +95,21 @@ def state_known(
         # A column whose values the model hashes has no list of them.
         if values and (listed := find_known(config, name, Among)):
             if others := {*values} - {OTHER, *select_names(listed.values, values)}:
-                warnings.append(
+                message = (
                     f"`known` lacks {format_count(len(others), 'value')} of `{name}`, "
                     f"such as `{shorten(min(others))}`, and takes them as `{OTHER}`"
                 )
+                warnings.append(as_doubt("unlisted", name, message))
             values = tuple(sorted({*_spell_values(listed), OTHER}))
         elif values and options.is_private:
-            warnings.append(
+            message = (
                 f"the model shows which values of `{name}` occur, even in a single row "
                 "and without noise: list them in `known`"
             )
+            warnings.append(as_warning(message))
         levels.append(values)
     for warning in warnings:
-        options.log(as_warning(warning))
+        options.log(warning)
     if layout.has_classes and (classes := find_known(config, layout.target, Among)):
         stats = _state_classes(stats, layout, classes)
     return stats._replace(categories=tuple(levels))
@@ -123,8 +126,12 @@ def _list_outliers(
     counts: Any = sum(((x < low) | (x > high)).sum(axis=0) for x in features)
     by_name = {layout.find_column(i): int(n) for i, n in enumerate(counts) if n}
     return [
-        f"`{name}` is beyond its `known` range in {format_count(count, 'row')}, where "
-        "the nearest end takes its place: check its unit"
+        as_doubt(
+            "unlisted",
+            name,
+            f"`{name}` is beyond its `known` range in {format_count(count, 'row')}, "
+            "where the nearest end takes its place: check its unit",
+        )
         for name, count in by_name.items()
     ]
 

@@ -167,13 +167,28 @@ def test_tables_that_agree_raise_no_doubt(tables):
     assert not list_doubts(tables, open_sites(tables, {"z": Z}, {"z": Z}, WITHIN))
 
 
-def test_no_doubt_about_rows_leaves_under_privacy(tables):
+def test_nothing_new_about_rows_leaves_under_privacy(tables):
     tables.write(x=[*range(59), 1711], y=E)
     assert tables.open("batch = 4", "mlp { }").fingerprint.doubts
     private = (
         "mlp { }\ntrain { privacy = private(epsilon = 3, delta = 1e-5, clip = 1) }"
     )
     assert not tables.open("batch = 4", private).fingerprint.doubts
+    # Which of the scheme's values a site lacks leaves it even so.
+    tables.write(x=[*range(59), 1711], y=E, z=SORTED)
+    tables.write("t1.csv", x=BASE["x"], y=E, z=SORTED * 2)
+    settings = (
+        "batch = 4; partition = files; where = [among(column = z, values = [0, 1])]"
+    )
+    assert tables.open(settings, private).fingerprint.doubts == [(1, "unmatched", "z")]
+
+
+def test_values_beyond_the_known_ones_are_doubted(tables):
+    tables.write(x=BASE["x"], y=E, z=WORDS[E])
+    known = "within(column = x, minimum = 0, maximum = 60), "
+    known += "among(column = z, values = [dead])"
+    data = tables.open(f"batch = 4; categories = [z]; known = [{known}]", "mlp { }")
+    assert data.fingerprint.doubts == [(None, "unlisted", "x"), (None, "unlisted", "z")]
 
 
 @pytest.mark.parametrize("doubts", [[["new", "x"]], [["alike", 1]], [["alike"]], "ab"])
@@ -221,11 +236,13 @@ def test_a_served_study_reports_its_doubts_without_values(tmp_path, monkeypatch,
 def test_masked_sites_compare_their_units(tmp_path, monkeypatch, fp64):
     tables = [{"z": Z}, {"z": Z}, {"z": Z, "y": BASE["y"] * 24}]
     masked = "centralization = allreduce(masked = true)"
-    study = make_study(tmp_path, monkeypatch, tables, "cox { }", WITHIN, masked)
+    settings = f"{WITHIN}; group = x"
+    study = make_study(tmp_path, monkeypatch, tables, "cox { }", settings, masked)
     study.train(Policy(rows=1))
     warnings = "\n".join(report_run(study.run_dir).warnings)
     assert "At site 2, `y` is far from" in warnings
     assert "`z`" not in warnings
+    assert "the rows of one 'x' as independent" in warnings
     record = json.loads((study.run_dir / "sites" / "record.json").read_text())
     assert record["scans"]["2"][3:] == [
         [{}, {}],
