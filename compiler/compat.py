@@ -228,7 +228,9 @@ def compile_traced(
     return compiled
 
 
-def compile_on_call(jitted: jax.stages.Wrapped, mesh: Mesh) -> Callable[..., Any]:
+def compile_on_call(
+    jitted: jax.stages.Wrapped, mesh: Mesh | AbstractMesh
+) -> Callable[..., Any]:
     """Returns a function like `jitted`, whose programs come from `compile_traced`.
 
     Calling `jitted` itself would lower it without Diamond's rules. Like `jitted`, the
@@ -279,7 +281,7 @@ def _lower(
         nonlocal is_nested
         avals = [*context.avals_in, *context.avals_out]
         is_plain = all(
-            x.size and x.ndim > 2 and jax.dtypes.issubdtype(x.dtype, np.floating)
+            x.size and x.ndim > 2 and jax.numpy.issubdtype(x.dtype, np.floating)
             for x in avals
         )
         # `convolve` may choose XLA's own convolution, which then arrives here again.

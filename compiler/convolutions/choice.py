@@ -231,7 +231,7 @@ def _map_groups(
     return lax.collapse(jnp.moveaxis(y, 0, -2), -2)
 
 
-def _convolve_by_xla(x: Array, kernel: Array, window: Window, *groups: int) -> Array:
+def _convolve_by_xla(x: Array, kernel: Array, window: Window, *groups: Any) -> Array:
     """Returns XLA's own convolution, with the channels last.
 
     XLA's library needs this layout. XLA changes to it by itself, but not inside a loop,

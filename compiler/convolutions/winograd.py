@@ -25,6 +25,7 @@ Reference: Lavin, Gray, "Fast algorithms for convolutional neural networks", arX
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
@@ -38,7 +39,7 @@ from diamond.compiler.convolutions.patches import Window
 _CHUNK_TILES = 256
 
 
-def _evaluate_powers(count: int) -> NDArray[np.float64]:
+def _evaluate_powers(count: int) -> NDArray[Any]:
     """Returns the matrix that evaluates a polynomial at five points and at infinity."""
     finite = np.vander([0, 1, -1, 2, -0.5], count, increasing=True)
     return np.vstack([finite, np.eye(count)[-1]])
@@ -101,7 +102,7 @@ def _transform_input(x: Array, window: Window) -> Array:
 
 
 def _transform(
-    matrix: NDArray[np.float64], x: Array, padding: Sequence[tuple[int, int]]
+    matrix: NDArray[Any], x: Array, padding: Sequence[tuple[int, int]]
 ) -> Array:
     """Returns `matrix @ tile @ matrix.T` for tiles 4 pixels apart, `[36, tiles, c]`."""
     # The examples move next to the channels, so that the innermost loops are long
@@ -116,7 +117,7 @@ def _transform(
     return tiles.reshape(36, -1, x.shape[-1])
 
 
-def _combine(matrix: NDArray[np.float64], parts: Sequence[Array], dim: int) -> Array:
+def _combine(matrix: NDArray[Any], parts: Sequence[Array], dim: int) -> Array:
     """Returns one weighted sum of `parts` for each row of `matrix`, along a new dim."""
     others = [d for d in range(parts[0].ndim + 1) if d != dim]
     columns = np.expand_dims(matrix.T.astype(parts[0].dtype), [d + 1 for d in others])
