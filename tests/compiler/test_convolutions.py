@@ -201,7 +201,6 @@ GRADIENT = {"patches.compute_kernel_gradient"}
     [
         (make_layer(), 32, "float32", WINOGRAD),
         (make_layer(), 4, "float32", GRADIENT),
-        (make_layer(precision="highest"), 32, "float32", GRADIENT),
         (make_layer(), 32, "float64", GRADIENT | {"patches.convolve"}),
         (make_layer((2, 2)), 32, "float32", GRADIENT | {"patches.convolve_transposed"}),
     ],
@@ -258,3 +257,12 @@ def test_a_private_step_keeps_a_large_kernel_s_gradient_in_factors(dims):
             return clip(compute_gradient, {"x": x}, jnp.ones(3), 1.0)[0], units.sum(0)
 
         np.testing.assert_allclose(*run(x), atol=1e-12)
+
+
+def test_jax_s_setting_of_the_precision_turns_winograd_off(chosen):
+    shapes = (8, 32, 32, 32), (3, 3, 32, 32)
+    arguments = [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
+    with jax.default_matmul_precision("highest"):
+        traced = jax.jit(differentiate(make_layer())).trace(*arguments)
+    compat._lower(traced, make_mesh(), None)
+    assert set(chosen) == GRADIENT
