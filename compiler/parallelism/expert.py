@@ -2,13 +2,14 @@
 
 Each of the N devices along the axis processes a different shard of the batch and holds
 E/N of each layer's E experts. All other parameters are replicated. This module
-assigns tokens to the slots of experts, for the `Mixture` layer.
+assigns tokens to the slots of experts, for the `Mixture` layer. Without this strategy,
+a transformer's `experts` need no slots, and drop no token.
 
 Given router weights R of shape `[width, E]`, the output for a token x is
 
     p = softmax(x R)
     e_1 .. e_k  the top-k experts by p, with ties going to the lower index
-    w_j = p[e_j] / (p[e_1] + .. + p[e_k]), or w_1 = p[e_1] if k = 1
+    w_j = p[e_j] / (p[e_1] + .. + p[e_k]), or w_j = p[e_j] without `top_k_norm`
     y = sum over j of w_j expert[e_j](x)
 
 Tokens travel to their experts and back in two all-to-alls of `[E, C, width]`. When T
@@ -25,8 +26,10 @@ The loss includes `balance` times the mean over the layers of
 which is 1 for a balanced router. Tokens are routed and balanced per device and
 microbatch. With `sequence`, a device routes only its local tokens, with proportionally
 less capacity. The result therefore depends on how the batch is split, but not on where
-the experts are stored. Evaluation routes each example separately, omits the balance
-term, and reports the fraction of dropped choices as `dropped`.
+the experts are stored. If the model declares the experts, f and P are those of each
+example, and the term is the mean over the examples. Evaluation routes each example
+separately, omits the balance term, and reports the fraction of dropped choices as
+`dropped`. A run warns if that exceeds 1 %.
 
 Losses are scaled by 1/N. The gradients of replicated parameters are summed over the
 axis; expert gradients are already summed by the transposed all-to-all. With a tensor
@@ -34,8 +37,7 @@ axis, each expert is sharded like a dense feed-forward layer, and every device a
 that axis sends all tokens.
 
 `predict` drops no token, so that an output does not depend on the rest of the batch.
-This costs as much as running every expert on every token. Held-out metrics and
-`program.model` keep the capacity.
+Held-out metrics and `program.model` keep the capacity.
 
 Cost: a block sends 4 all-to-alls of `E C width` values for each microbatch, two forward
 and two back, about `capacity k T width` each; `remat = full` repeats the forward ones.
