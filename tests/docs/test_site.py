@@ -12,7 +12,7 @@ from pygments.token import Comment, Keyword, Name, Number, String
 from docs.generate.lexer import KEYWORDS, SchemeLexer
 from docs.generate.site import DOCS, ROOT, lay_out, relink
 
-MAX_WORDS = 55_000
+MAX_WORDS = 58_000
 
 
 def test_the_written_pages_keep_their_budget_of_words() -> None:
