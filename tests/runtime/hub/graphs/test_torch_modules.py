@@ -277,12 +277,13 @@ def test_a_recipe_of_pytorch_can_be_written_in_a_scheme(name, ours, theirs):
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        (lambda m, b: m(b["x"])[b["y"] > 0].mean(), "shape depends on"),
-        (lambda m, b: torch.autograd.grad(m(b["x"]).sum(), m.last.bias), "jax.grad"),
-        (lambda m, b: F.ctc_loss(m(b["x"])[None], *[b["y"]] * 3), "optax.ctc_loss"),
+        (lambda m, b: m(b["x"])[b["y"] > 0].mean(), r"shape\sdepends on"),
+        (lambda m, b: torch.autograd.grad(m(b["x"]).sum(), m.last.bias), r"jax\.grad"),
+        (lambda m, b: F.ctc_loss(m(b["x"])[None], *[b["y"]] * 3), r"optax\.ctc_loss"),
     ],
 )
 def test_a_refusal_of_a_loss_names_the_cause_and_the_line(loss, words):
+    # The error quotes the line above, so a pattern must not match its own text.
     with pytest.raises(ValueError, match=words) as caught:
         diamond.compile(scheme_of(), Net(), loss, batch=BATCH)
     assert f"{__file__}:{loss.__code__.co_firstlineno}" in str(caught.value)
