@@ -167,7 +167,7 @@ def test_a_doubt_reaches_its_site_and_the_report(tmp_path, monkeypatch, fp64):
     rewrite(study, lambda x: re.sub(r"(x\d+,)", r"\g<1>1", x))  # 100 years older
     study.train()
     assert [site.count("check its unit") for site in study.sites] == [0, 1]
-    assert "site 1 has `age`" in " ".join(report_run(study.run_dir).warnings)
+    assert "Site 1 has `age`" in " ".join(report_run(study.run_dir).warnings)
     rewrite(study)
     study.coordinator.notes.clear()
     record = read_record(study.run_dir)
