@@ -15,8 +15,9 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import itertools
 from collections import Counter
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 from unittest import mock
 
@@ -27,6 +28,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from diamond.runtime.hub.graphs.graph import Graph, Node, Ref, map_refs
 
 MARK = "diamond_blocks.mark.default"
+_CONTENTS = ("_modules", "_parameters", "_buffers")
 _PLAIN = torch.Tensor | int | float | str | None
 _SCHEMA = "(Tensor x, Tensor[] inputs, str block, str source) -> Tensor"
 torch.library.define("diamond_blocks::mark", _SCHEMA)
@@ -65,8 +67,12 @@ class _HiddenIndex:
     __bool__ = __eq__ = __hash__ = __format__ = _fail
 
 
-def skip_repeats(module: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns a `function` to trace, in which the module's repeats only leave marks."""
+@contextlib.contextmanager
+def skip_repeats(module: Any, function: Callable[..., Any]) -> Iterator[Any]:
+    """Yields a `function` to trace, in which the module's repeats only leave marks.
+
+    That function raises an error if a block cannot repeat the first one of its kind.
+    """
     blocks = {name: module.get_submodule(name) for name in find_blocks(module)}
     indices = _find_indices(blocks)
     uses = Counter(map(id, module.state_dict(keep_vars=True).values()))
@@ -77,19 +83,34 @@ def skip_repeats(module: Any, function: Callable[..., Any]) -> Callable[..., Any
         if all(uses[id(x)] == 1 for x in block.state_dict(keep_vars=True).values())
     }
     kinds = {name: [*forms.values()].index(form) for name, form in forms.items()}
+    repeats = {name for at, (name, kind) in enumerate(kinds.items()) if kind != at}
 
     def call(*tensors: Any) -> Any:
         traced: dict[str, Any] = {}
+        called: set[str] = set()
         with contextlib.ExitStack() as stack:
             for layer, key in indices:
                 stack.enter_context(mock.patch.object(layer, key, _HiddenIndex()))
             for name, kind in kinds.items():
-                forward = blocks[name].forward
-                stub = functools.partial(_call_block, traced, kind, name, forward)
+                forward = _refuse_call if name in repeats else blocks[name].forward
+                arguments = traced, called, kind, name, forward
+                stub = functools.partial(_call_block, *arguments)
                 stack.enter_context(mock.patch.object(blocks[name], "forward", stub))
-            return function(*tensors)
+            outputs = function(*tensors)
+        if not repeats <= called:  # The model may have read the emptied layers instead.
+            _refuse_call()
+        return outputs
 
-    return call
+    # PyTorch spends time on each tensor of a module, even one that no call reads. So
+    # the repeats are emptied.
+    with contextlib.ExitStack() as emptied:
+        for name, key in itertools.product(repeats, _CONTENTS):
+            emptied.enter_context(mock.patch.dict(vars(blocks[name])[key], clear=True))
+        yield call
+
+
+def _refuse_call(*args: Any, **kwargs: Any) -> None:
+    raise ValueError("a block is used in another way than the first one of its kind")
 
 
 def _find_indices(blocks: Mapping[str, Any]) -> set[tuple[Any, str]]:
@@ -138,6 +159,7 @@ def _describe_block(block: Any, indices: Container[tuple[Any, str]]) -> list[Any
 
 def _call_block(
     traced: dict[str, Any],
+    called: set[str],
     kind: int,
     name: str,
     forward: Callable[..., Any],
@@ -146,6 +168,7 @@ def _call_block(
     **kwargs: Any,
 ) -> Any:
     """Stands in for a block's `forward`. `traced` has the sources by form of call."""
+    called.add(name)
     # A block may change a list or a dict that it gets, so these are not taken apart,
     # and keep the block from being a repeat.
     leaves, tree = tree_flatten((args, *kwargs.items()), lambda x: type(x) is not tuple)

@@ -17,6 +17,7 @@ import contextlib
 import os
 import re
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -136,8 +137,13 @@ def _trace(model: Any, function: Any, inputs: list[Input]) -> GraphModel:
 
     # Any error that is the model's own is raised again by the second trace.
     with contextlib.suppress(Exception):
-        skipping = torch_blocks.skip_repeats(model, function)
-        return tracing.trace_model(model, skipping, inputs)
+        with torch_blocks.skip_repeats(model, function) as skipping:
+            traced = tracing.trace_model(model, skipping, inputs)
+        tensors, blocks = (
+            tracing.describe_tensors(model),
+            torch_blocks.find_blocks(model),
+        )
+        return replace(traced, tensors=tensors, blocks=blocks)
     return tracing.trace_model(model, function, inputs)
 
 
