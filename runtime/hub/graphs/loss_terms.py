@@ -60,8 +60,7 @@ class LossTerms:
         batch: The graph's inputs that are arrays of the batch.
         fixed: The names of the tensors that never change, such as weights of classes.
         is_linear: Whether to look for quotients inside sums and products. Otherwise
-        only
-            a loss that is one quotient is found.
+            only a loss that is one quotient is found.
     """
 
     def __init__(

@@ -5,11 +5,10 @@ every step. This has three consequences, which `export_call` handles:
 
 - The trace must leave the caller's module as it was, so all attributes are put back.
 - A module's own `train` method may compute with the weights, as when it folds an
-adapter
-  into a matrix. So `eval()` is called inside the trace, and becomes part of the graph.
+  adapter into a matrix. So `eval()` is called inside the trace, and becomes part of the
+  graph.
 - What one call stores for the next is lost, which gets a warning. An attribute that
-each
-  call sets before it reads it is harmless, and so is a cache of a constant.
+  each call sets before it reads it is harmless, and so is a cache of a constant.
 """
 
 import contextlib
@@ -203,8 +202,7 @@ class _Flow(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     Attributes:
         used: The `id` of each tensor from which another was computed.
         varying: The tensors that depend on the inputs, on trained parameters or on
-        random
-            numbers, by their `id`.
+            random numbers, by their `id`.
     """
 
     def __init__(self, inputs: Iterable[Any]) -> None:
