@@ -33,16 +33,16 @@ def iter_pieces(
             `PIECE_VALUES` numbers, and at least one.
     """
     file, size = block.file, max(PIECE_VALUES // max(width, 1), 1)
-    stored = list(file.find_stored([*columns, *file.follow_up.dates]).values())
+    stored = file.find_stored([*columns, *file.follow_up.dates])
     if not file.is_exact or not stored or block.num_rows <= size:
         yield block, slice(0, block.num_rows)
         return
     start, offset, first_row = 0, 0, block.first_row
     with as_data_error(f"{file.path} cannot be read", READ_ERRORS):
         if isinstance(file.reader, ParquetReader):
-            tables = file.reader.iter_pieces(block.position, stored, size)
+            tables = file.reader.iter_pieces(block.position, [*stored.values()], size)
         else:
-            whole = file.read_block(block.position, file.find_stored(columns))
+            whole = file.read_block(block.position, stored)
             tables = (whole.slice(i, size) for i in range(0, len(whole), size))
         for table in tables:
             own = file._replace(
