@@ -87,7 +87,8 @@ def convolve(
         lhs: The first operand.
         rhs: The second operand.
         num_cores: The cores that a device can use. Chunks grow with them, so that XLA
-            can share each operation among its threads.
+            can share each operation among its threads. A gradient is summed chunk by
+            chunk, so its last bits depend on this number, as those of XLA's sums do.
         is_local: Whether one device computes this by itself. If XLA partitions it
             instead, only its layout changes, since a loop over chunks would gather the
             examples of all devices.
@@ -189,7 +190,8 @@ def _compute_kernel_gradients(
 ) -> Array:
     """Returns the gradient of a kernel whose outputs may be in groups.
 
-    Each group has its own examples of `x` if `groups_examples`, or else own channels.
+    With `groups_examples`, each group has its own examples of `x`. Otherwise each has
+    its own channels.
     """
     window, num_groups = case.window, case.num_groups
     if num_groups == 1:

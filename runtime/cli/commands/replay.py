@@ -87,7 +87,8 @@ def replay(run: Path, engine: str) -> None:
             raise RunError(
                 f"{len(mismatches)} arrays of the last checkpoint differ, such as "
                 f"{mismatches[0]}; exact replay requires the same device type and "
-                "library versions, and on GPUs, for both the run and the replay, "
+                "library versions, on CPUs the same number of cores, and on GPUs, for "
+                "both the run and the replay, "
                 "XLA_FLAGS=--xla_gpu_exclude_nondeterministic_ops=true"
             )
         click.echo("  actors     the last checkpoint is equal bit for bit")

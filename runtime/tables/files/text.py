@@ -104,7 +104,8 @@ def _has_quotes(part: Part) -> bool:
 def _has_plain_quotes(part: Part, end: int) -> bool:
     """Returns whether up to offset `end`, each pair of quotes encloses a whole value.
 
-    That is how programs write, and is much faster to check than `_match_text`.
+    Most programs write CSV in that way, and this check is much faster than the regular
+    expression of `_match_text`, which remains for all other files.
     """
     if part.dialect.quotes == "backslash":
         return False
