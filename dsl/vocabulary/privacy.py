@@ -27,6 +27,11 @@ class Private(Term):
     person, whose `epsilon` and `delta` then add up. A run that has begun keeps its
     unit.
 
+    The guarantee compares the data with the same data in which all rows of one person
+    are blank. It takes the list of IDs as given, since that list decides who is held
+    out. A change to only some of a person's rows replaces one real person by another,
+    so the bound holds for it with about twice the `epsilon`.
+
     With `metrics = noisy`, a site under `diamondc join` adds noise to its held-out loss
     and accuracy, and sends them even if its policy has an `epsilon`. Each person weighs
     the same in them. Other metrics, such as `auroc`, stay at the site. The held-out

@@ -36,7 +36,7 @@ class PersonDataset(ArrayDataset):
     by_owner: Integers
 
     def __post_init__(self) -> None:
-        note = ", which are persons under `privacy` with a `group`"
+        note = ", which are the persons of `group` unless `privacy` has `unit = row`"
         check_batch_size(self.batch_size, self.num_examples, note)
 
     def choose_rows(

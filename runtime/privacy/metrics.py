@@ -7,6 +7,10 @@ noise. The sums of all evaluations together keep the run's epsilon and delta.
 That costs nothing beyond what the run has booked. A unit is either trained on or held
 out, and never both, so it affects either the noisy gradients or these sums, and each of
 the two keeps the whole guarantee by itself. This is known as *parallel composition*.
+It needs a split that the unit's values do not affect, and that stays the same when the
+run is resumed. The split follows from the places of the rows or the IDs of the persons,
+which the guarantee takes as given (`accounting.py`), and `budget.py` fixes its
+settings.
 """
 
 import math

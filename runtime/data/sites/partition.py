@@ -168,7 +168,8 @@ def _check_one_site(data: PersonDataset, site_of_row: Integers, column: str) -> 
         raise DataError(
             f"`{column}` puts the rows of {format_count(count, 'person')} at several "
             "sites, each of which would spend the whole `epsilon` on them: keep each "
-            "person at one site, or use `partition = even`"
+            "person at one site, use `partition = even`, or protect single rows with "
+            "`unit = row` in `privacy`"
         )
 
 

@@ -134,8 +134,17 @@ def test_a_column_may_not_put_a_person_at_two_sites(root):
     with (root / "visits.csv").open("a") as file:
         file.write("p1,1,9,h0,0\n")
     scheme, _ = load_text(write_scheme("partition = column(name = hospital)", SITES))
-    with pytest.raises(DataError, match="rows of 1 person at several sites"):
+    with pytest.raises(DataError, match=r"1 person at several sites.*`unit = row`"):
         open_scheme_data(scheme, root)
+
+
+def test_a_batch_that_was_meant_for_rows_is_told_how_to_keep_them(root):
+    text = write_scheme().replace("batch = 8", "batch = 64")
+    with pytest.raises(DataError, match=r"40 training examples.*`unit = row`"):
+        open_scheme_data(load_text(text)[0], root)
+    by_row = write_scheme(train="privacy = private(epsilon = 3, unit = row)")
+    scheme, _ = load_text(by_row.replace("batch = 8", "batch = 64"))
+    assert open_scheme_data(scheme, root).num_examples == sum(SIZES)
 
 
 def open_run(session, root):
