@@ -78,8 +78,14 @@ class Describe(Term):
     A column in `unfitted` must also be in the table's `inputs` or `categories`. The
     regression and `predict` do without it. Its missing values are counted, and its
     shares, mean and quartiles are those of the other rows. If it is the column `by`,
-    the rows that lack it form a group. A policy refuses a count of missing values that
-    is not 0 but below its `rows`, as it does any such count.
+    the rows that lack it form a group.
+
+    If a group's count of missing values is not 0 but below a policy's `rows`, the site
+    withholds further values of that group until the count is large enough, and holds
+    all its rows in memory for that. The table then counts values as "missing or
+    withheld", and a note bounds the withheld ones. Such a count is refused instead in a
+    column `by`, and in a numeric column under `scale = standard`, where other sums
+    would reveal it.
 
     `quartiles = true` takes 16 passes, holds all rows of a site in memory, and is not
     built yet for a `weight`. Without a policy, each `value` in the table `quartiles` is

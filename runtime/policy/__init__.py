@@ -8,7 +8,7 @@ runs at the site, before the thing that it guards is sent:
 1. While the data is opened, `admission.py` checks its files, columns and numbers of
    rows. `limits.py` has the checks of any data, and `table_limits.py` those of tables.
 2. If the model is fitted from sums over rows, as a regression is, `cells.py` checks
-   that no sum singles out a few rows.
+   that no sum singles out a few rows. `gaps.py` hides small counts of missing values.
 3. Before the first step, `daily_limit.py` compares the planned traffic with the
    policy's total. `sent_bytes.py` adds what the evaluations will send.
 4. During training, `daily_limit.py` reserves the next bytes in the file of `ledger.py`,

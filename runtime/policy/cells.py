@@ -6,7 +6,8 @@ have both. That count is one *cell* of the columns' cross table, and the other c
 follow from the totals. The site's policy sets a minimum number of rows, in its setting
 `rows`, and each cell must be empty or have at least that many. Leaving a small cell out
 would hide nothing, since it could be computed from the other cells and the totals. So
-the whole model is refused.
+the whole model is refused. Only a small count of missing values can be hidden instead,
+as `gaps.py` describes.
 
 `check_cells` lists the cross tables that a model's sums amount to, and counts their
 cells at the site.
@@ -14,7 +15,7 @@ cells at the site.
 
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import and_
 from typing import Any, NamedTuple
 
@@ -33,10 +34,11 @@ from diamond.dsl.vocabulary.sums import (
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import CLUSTER, EVENT
 from diamond.runtime.failures import DataError
+from diamond.runtime.policy.gaps import SmallGaps
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regressions.design import Design, Variable
 from diamond.runtime.sums.regressions.proportionality import transform_times
-from diamond.runtime.sums.rows import iter_rows
+from diamond.runtime.sums.rows import iter_rows, read_all_rows
 from diamond.runtime.tables.wildcards import select_columns
 from diamond.runtime.tasks.sums_contract import Columns, StudyRows
 
@@ -76,7 +78,7 @@ class _Side(NamedTuple):
 
 def check_cells(
     model: object, columns: Columns, data: Dataset, site: int, min_rows: int
-) -> None:
+) -> Callable[[StudyRows], StudyRows] | None:
     """Raises `DataError` unless a site may send the sums of a built-in model.
 
     Args:
@@ -85,10 +87,20 @@ def check_cells(
         data: The site's own rows.
         site: The site's number, which errors name.
         min_rows: The policy's `rows`, which is the fewest rows behind any sum.
+
+    Returns:
+        None, or a function through which all rows of the site must pass before they are
+        summed, since it withholds some of their values.
     """
     if min_rows == 1:
-        return
+        return None
     table, unfitted = _SiteTable(model, columns, data), get_description(model).unfitted
+    withhold = None
+    if unfitted and (gaps := SmallGaps(model, columns, min_rows)).has_any(
+        table.iter_rows()
+    ):
+        withhold = gaps.withhold
+        table.sent_rows = withhold(read_all_rows(data, CHUNK_ROWS))
     way_out = "or lower `rows` in the site's policy"
     if isinstance(model, Regression):
         unknowns = _count_unknowns(
@@ -116,6 +128,7 @@ def check_cells(
                 + f": leave out one of these columns, or its rare level with `where`, "
                 f"{way_out}"
             )
+    return withhold
 
 
 def _count_unknowns(model: Regression, columns: Columns) -> int:
@@ -148,6 +161,8 @@ class _SiteTable:
 
     def __init__(self, model: object, columns: Columns, data: Dataset) -> None:
         self._columns, self._data = columns, data
+        # If the site withholds values, the cells are counted in the rows without them.
+        self.sent_rows: StudyRows | None = None
         variables = Design((), columns).variables
         unfitted = select_columns(get_description(model).unfitted, variables)
         # These columns may lack values. They are known by their first feature.
@@ -157,6 +172,8 @@ class _SiteTable:
 
     def iter_rows(self) -> Iterator[StudyRows]:
         """Yields the rows in chunks."""
+        if self.sent_rows is not None:
+            return iter([self.sent_rows])
         return iter_rows(self._data, CHUNK_ROWS)
 
     def count_clusters(self) -> int:

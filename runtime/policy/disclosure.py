@@ -124,7 +124,7 @@ def describe_exchanges(session: Session) -> list[str]:
     for exchange in plan.exchanges:
         num_due = exchange.num_due(plan.steps)
         if exchange.agreement.axis == axis and own:
-            lines += own + _describe_description(scheme)
+            lines += own + _describe_further_sums(scheme)
         elif exchange.agreement.axis == axis and num_due:
             tensors = format_count(len(exchange.leaves), "tensor")
             codec = format_term(exchange.agreement.compression)
@@ -139,16 +139,29 @@ def describe_exchanges(session: Session) -> list[str]:
     return lines
 
 
-def _describe_description(scheme: Scheme) -> list[str]:
-    """Returns lines for what the sums of `describe` reveal beyond counts and means."""
+def _describe_further_sums(scheme: Scheme) -> list[str]:
+    """Returns lines for what the optional sums of a statistical model reveal."""
     term, lines = get_description(scheme.model), []
     if term.unfitted:
         listing = _list_names(term.unfitted, "column")
-        lines.append(f"among these sums, the numbers of missing values of {listing}")
+        lines.append(
+            f"among these sums, the numbers of missing values of {listing}; if one is "
+            "below a policy's `rows`, the site withholds further values and says so"
+        )
     if term.quartiles:
         lines.append(
             "among these sums, counts that reveal the values near each quartile, as "
             "means of at least a policy's `rows` neighbouring values"
+        )
+    if getattr(scheme.model, "crude", False):
+        lines.append(
+            "among these sums, those of a crude regression on each column alone, which "
+            "can show how many rows have each value of a number with few values"
+        )
+    if getattr(scheme.model, "proportionality", None):
+        lines.append(
+            "among these sums, those of the test of proportional hazards, in which "
+            "each event is weighted by its time"
         )
     return lines
 

@@ -131,8 +131,10 @@ def limit_passes(
         passes.restrict = _restrict_clusters(limits.min_rows, note)
     absent, columns = passes.data.absent_sites, passes.columns
     for site, data in passes.data.datasets.items():
-        if site not in absent:
-            check_cells(scheme.model, columns, data, site, limits.min_rows)
+        if site in absent:
+            continue
+        if withhold := check_cells(scheme.model, columns, data, site, limits.min_rows):
+            passes.withhold[site] = withhold
 
 
 def _restrict_clusters(min_rows: int, note: LogFn) -> RestrictFn:

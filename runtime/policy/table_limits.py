@@ -24,6 +24,7 @@ from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.row_tally import RowTally
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError
+from diamond.runtime.policy.gaps import list_withholdable
 from diamond.runtime.policy.limits import ADVICE, DataLimits, find_usual_values
 from diamond.runtime.tables.files.columns import (
     list_columns,
@@ -35,7 +36,7 @@ from diamond.runtime.tables.open import ScannedTable, scan_table
 from diamond.runtime.tables.rows.conditions import mark_gaps, mark_values
 from diamond.runtime.tables.rows.folds import OTHER, fold_column, is_folded
 from diamond.runtime.tables.rows.known import find_known
-from diamond.runtime.tables.rows.layout import list_roles, read_features
+from diamond.runtime.tables.rows.layout import list_roles, list_unfitted, read_features
 from diamond.runtime.tables.rows.stats import make_held_out_mask, read_weights
 
 
@@ -121,6 +122,8 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
     # value. If they are few, sums over the column would single them out.
     departures = RowTally(minimum, read_row)
     usual = _find_usual_values(table, minimum) if minimum > 1 else None
+    unfitted = list_unfitted(layout, table.options.model)
+    withholdable = list_withholdable(table.options.model, layout.categories)
     first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
     for block, rows, is_train, counts in _iter_blocks(table):
         is_used = is_train & counts
@@ -130,6 +133,10 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
             x = read_features(block, layout)
         for feature in sparse:
             tally.add(feature, rows[is_train & np.isfinite(x[:, feature])])
+            # The scan sends this column's number of values, and so that of its gaps.
+            lacks = is_used & np.isnan(x[:, feature])
+            if layout.find_column(feature) in unfitted and lacks.any():
+                departures.add(layout.find_column(feature), rows[lacks])
         if usual is not None:
             departures.add_departures(train, x[is_used], usual)
         for name in named:
@@ -150,7 +157,8 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
                     continue
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
-            if name in layout.categories and is_used[missing].any():
+            is_counted = name in layout.categories and name not in withholdable
+            if is_counted and is_used[missing].any():
                 departures.add(name, rows[missing[is_used[missing]]])
 
     # `small` has the names of the sets with too few rows, which are of three kinds. A
@@ -179,7 +187,9 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
         if isinstance(cell, int):
             raise limits.refuse_departures(f"{where}: `{layout.find_column(cell)}`")
         subject = f"{where}: sums would single out the rows without `{cell}`, which are"
-        raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
+        advice = "remove `scale = standard`, " * (cell in layout.numbers)
+        advice += "fill in the column, or delete those rows"
+        raise limits.refuse_rows(subject, advice)
 
 
 def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:

@@ -120,6 +120,9 @@ class Passes:
         # A policy may also replace this function. It gets the parameters and all rows
         # of a site, and returns the parameters under which that site takes its sums.
         self.restrict: RestrictFn = lambda params, chunks: params
+        # If a site must hide some values, a policy adds a function under its index,
+        # which maps all rows of the site to the rows that are summed.
+        self.withhold: dict[int, Callable[[StudyRows], StudyRows]] = {}
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
@@ -205,6 +208,7 @@ class Passes:
         """Returns one device's sums as a vector that ends with its rows' weight."""
 
         def summarize(rows: StudyRows) -> Any:
+            rows = self.withhold[site](rows) if site in self.withhold else rows
             rows.min_rows = self.min_rows
             sums = self.sums.statistics(params, rows)
             if {k: np.shape(x) for k, x in sums.items()} != self.shapes:
@@ -219,7 +223,7 @@ class Passes:
         site, part = divmod(shard, num_parts)
         data, size = self.data.datasets[site], self._chunk_rows
         params = self.restrict(params, iter_rows(data, size))
-        if not self.sums.needs_whole_site(params):
+        if not (site in self.withhold or self.sums.needs_whole_site(params)):
             blocks = list_blocks(
                 data, size, part, num_parts, as_views=self._takes_views
             )

@@ -124,6 +124,12 @@ def iter_rows(data: Dataset, size: int) -> Iterator[StudyRows]:
             yield make_rows(batch, data.num_classes)
 
 
+def read_all_rows(data: Dataset, size: int) -> StudyRows:
+    """Returns the chunks of `iter_rows` as one."""
+    [block] = join_blocks(list_blocks(data, size, 0, 1))
+    return make_rows(next(block.chunks), data.num_classes)
+
+
 def join_blocks(blocks: list[Block]) -> list[Block]:
     """Returns the same rows as a single chunk."""
     chunks = [chunk for block in blocks for chunk in block.chunks]

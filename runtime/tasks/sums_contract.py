@@ -50,15 +50,19 @@ class StudyRows(Rows):
             predictor, and rows with the same `CLUSTER` form one cluster.
         min_rows: The fewest rows that a count may cover, if it is not 0. The site's
             policy, which limits what may leave the site, sets it.
+        withheld: For a column in which the policy has replaced some values by gaps, the
+            most values that this can have affected in each group of `describe`.
     """
 
     roles: Mapping[str, NDArray[Any]] = MappingProxyType({})
     min_rows: int = 1
+    withheld: Mapping[str, NDArray[Any]] = MappingProxyType({})
 
     def with_features(self, x: NDArray[Any]) -> "StudyRows":
         """Returns the same rows with other features."""
         rows = StudyRows(x, self.y, self.weights)
         rows.roles, rows.min_rows = self.roles, self.min_rows
+        rows.withheld = self.withheld
         return rows
 
 

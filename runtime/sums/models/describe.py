@@ -7,7 +7,8 @@ one of the values of a categorical column. Each level and each class of the targ
 becomes a column of 0 and 1, whose mean is a share of the rows. So does the table's
 `event` column, if it has one, which says whether a subject had an outcome such as
 death. A column that the setting `unfitted` names may lack values, and gets one more
-column of 0 and 1 that marks those rows.
+column of 0 and 1 that marks those rows. They include any whose value a site withholds
+under its policy (`policy/gaps.py`), and the table then says so.
 """
 
 import numpy as np
@@ -33,6 +34,8 @@ _NOTES = (
     "In the description, shares, means and standard deviations are weighted. Counts "
     "are those of the rows with a positive weight.",
 )
+# This replaces `MISSING` as the name of a line, if its count includes withheld values.
+_WITHHELD = "(missing or withheld)"
 
 
 def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
@@ -96,6 +99,8 @@ class _Description:
         shape = len(self.names), len(self.lines)
         params: Arrays = {key: np.zeros(shape) for key in ("rows", "mean", "variance")}
         params["weight"] = np.zeros(len(self.names))
+        if self.unfitted:
+            params["withheld"] = np.zeros(len(self.unfitted))
         return params | {"passes": np.zeros(()), "notes": np.zeros(len(_NOTES))}
 
     def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
@@ -119,7 +124,11 @@ class _Description:
             sums[k], squares[k] = weight @ own, weight @ ((own - mean) * known) ** 2
         is_weighted = not np.allclose(weights[has_weight], 1)
         notes = np.array([EVENT in rows.roles, is_weighted], float)
-        return {"rows": counts, "sums": sums, "squares": squares, "notes": notes}
+        sent = {"rows": counts, "sums": sums, "squares": squares, "notes": notes}
+        if self.unfitted:
+            bounds = [np.sum(rows.withheld.get(name, 0)) for name in self.unfitted]
+            sent["withheld"] = np.array(bounds, float)
+        return sent
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
         weight = totals["sums"][:, 0]
@@ -129,7 +138,11 @@ class _Description:
         divisor[divisor <= 0] = 1
         mean, variance = totals["sums"] / divisor, totals["squares"] / divisor
         return {
-            "rows": totals["rows"].round(),
+            **{
+                key: totals[key].round()
+                for key in ("rows", "withheld")
+                if key in params
+            },
             "mean": mean,
             "variance": variance * (variance > (moments.ROUNDING * mean) ** 2),
             "weight": weight,
@@ -139,6 +152,7 @@ class _Description:
 
     def tabulate(self, params: Arrays) -> Records:
         table, (has_events, _) = [], params["notes"]
+        withheld = self._bound_withheld(params)
         lines = list(enumerate(self.lines[: None if has_events else -1]))
         # The count of a column's missing values is moved up to its other lines.
         places = {gap_line: line for line, gap_line in self.gap_lines.items()}
@@ -161,7 +175,8 @@ class _Description:
                 if cells["mean"] is not None and rows > 1 and params["passes"] > 1:
                     variance = params["variance"][k, i] * rows / (rows - 1)
                     cells["standard_deviation"] = float(np.sqrt(variance))
-                place = {"column": column, "level": level, "group": self.names[k]}
+                label = _WITHHELD if level == MISSING and column in withheld else level
+                place = {"column": column, "level": label, "group": self.names[k]}
                 place["by"] = self.groups.column
                 table.append({**place, "rows": rows, **cells})
         return table
@@ -173,4 +188,16 @@ class _Description:
                 "A column with missing values is described by the rows that have one."
             )
             notes.append({"note": note})
+        for name, count in self._bound_withheld(params).items():
+            note = (
+                "Under a policy, a site hides a small count of missing values by "
+                "withholding further ones. Of the missing or withheld values of "
+                f"`{name}`, at most {count:,} are withheld."
+            )
+            notes.append({"note": note})
         return {"description": self.tabulate(params), "notes": notes}
+
+    def _bound_withheld(self, params: Arrays) -> dict[str, int]:
+        """Returns the most values that are withheld, for each column that has any."""
+        pairs = zip(self.unfitted, params.get("withheld", ()), strict=True)
+        return {name: int(count) for name, count in pairs if count}

@@ -91,7 +91,9 @@ class _Search:
                 if name == self.columns.target
                 else shift[i] + scale[i] * rows.x[:, i]
             )
-            for k, is_member in enumerate(members, len(below) - len(members)):
+            first = len(below) - len(members)
+            withheld = rows.withheld.get(name, np.zeros(len(members)))
+            for k, is_member in enumerate(members, first):
                 values, error = _pool(x[is_member & ~np.isnan(x)], rows.min_rows)
                 keys = _to_keys(values)
                 # The search over all rows uses the groups' pools too. With pools of its
@@ -99,7 +101,8 @@ class _Search:
                 for group in {0, k}:
                     below[group, i] += np.searchsorted(keys, thresholds[group, i])
                     counts[group, i] += len(keys)
-                    slack[group, i] += error
+                    # A withheld value could have lain below any threshold.
+                    slack[group, i] += error + withheld[k - first]
         return {"rows_below": below, "rows": counts, "slack": slack}
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:

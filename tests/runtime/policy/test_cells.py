@@ -148,20 +148,27 @@ def open_columns(folder, model, settings, **columns):
 @pytest.mark.parametrize(
     ("values", "cell"),
     [
-        ([None] * 2 + [*range(38)], "`z` missing"),
         (
             [None, 1, None, 2] * 5 + [None, 3, 4, 5] + [None] * 16,
             "`arm=a` with `z` not missing",
         ),
         ([None, 3] * 4 + [None] * 10 + [*range(22)], None),
         ([None, 3] * 5 + [None] * 2 + [*range(28)], "`arm=b` with `z` missing"),
-        ([None] * 10 + [0] * 28 + [7, 8], "`z=7`"),
     ],
 )
 def test_the_gaps_of_an_unfitted_column_are_cells(tmp_path, values, cell):
     model = "linear { also = [describe(by = arm, unfitted = [z])] }"
     refusal = pytest.raises(DataError, match=f"cell of.* {cell}")
     with refusal if cell else contextlib.nullcontext():
+        # Under this scale, a site cannot hide a count by withholding values.
+        open_columns(tmp_path, model, "categories = [arm]; scale = standard", z=values)
+
+
+@pytest.mark.parametrize("num_gaps", [2, 10])
+def test_the_values_of_an_unfitted_column_are_cells(tmp_path, num_gaps):
+    model = "linear { also = [describe(by = arm, unfitted = [z])] }"
+    values = [None] * num_gaps + [0] * (32 - num_gaps) + [7] * 6 + [8, 8]
+    with pytest.raises(DataError, match=r"cell of.* `z=8`"):
         open_columns(tmp_path, model, "categories = [arm]", z=values)
 
 
