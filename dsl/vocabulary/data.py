@@ -308,9 +308,9 @@ class Table(Term):
     13 and older, which name no encoding. A time without a zone is UTC.
 
     Titles, blank rows and repeated headers are skipped, and a closing row that begins
-    with a word such as `Total` or `Mean` is refused. The run warns of other closing
-    rows that look like totals or means, of names that look alike, such as `North` and
-    `north`, and of an input column that holds only row numbers.
+    with `Total`, or with a word such as `Mean` below numbers, is refused. The run warns
+    of other closing rows that look like totals or means, of names that look alike, such
+    as `North` and `north`, and of an input column that holds only row numbers.
 
     An empty cell and R's unquoted `NA` are missing, and among numbers so are `n/a`,
     `null` and the like. `missing_values` adds codes to every column, and a site's

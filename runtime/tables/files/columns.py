@@ -164,8 +164,10 @@ def choose_labels(
             # the column is read as labels, and otherwise as numbers.
             if types := {type(x) for code in term.codes for x in code.own}:
                 own = own - {stored} if str in types else own | {stored}
-        names = {stored: name for name, stored in file.find_stored(uses).items()}
-        own_names = {stored: names.get(stored, stored) for stored in own}
+        # A described column that the scheme does not use is left alone, since a doubt
+        # about its labels would tell its name to the other sites.
+        used = file.find_stored(uses).items()
+        own_names = {stored: name for name, stored in used if stored in own}
         return file._replace(reader=file.reader.use_numbers(own_names, missing, log))
 
     return replace_files(blocks, choose)

@@ -231,7 +231,8 @@ def open_new_rows(
             )
     require_columns(blocks, used)
     kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
-    blocks = choose_labels(blocks, kinds, config, has_classes=False)
+    uses = dict.fromkeys(names, "name") | kinds
+    blocks = choose_labels(blocks, uses, config, has_classes=False)
     evidence = {
         name: examine_column(blocks, name, "numbers", config) for name in numbers
     }

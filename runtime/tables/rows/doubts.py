@@ -3,7 +3,7 @@
 Examples are a column of row numbers among the inputs, a last row that holds totals, and
 two spellings of one category. Each could also be intended, so these functions only
 yield a warning, as a `Doubt` that also reaches the report (`data/sites/doubts.py`).
-Only a closing row that calls itself a mean or the like is refused.
+Only a closing row that calls itself a mean or the like, below numbers, is refused.
 """
 
 import itertools
@@ -36,8 +36,8 @@ MIN_SUMMANDS = 3
 MAX_CLOSING_ROWS = 10
 # A longer file is hardly a spreadsheet with a row of means, and is not averaged.
 MAX_AVERAGED_ROWS = 100_000
-# A closing row that begins with one of these words is refused. Shorter words such as
-# `SD` and `Max` are not listed, since they may be the names of a state or a person.
+# These words mark a closing row that begins with one of them. Shorter words such as
+# `SD` and `Max` are not listed, since they are often the names of a state or a person.
 SUMMARY_WORD = re.compile(
     r"(means?|average|avg|median|st(andar)?d\.? ?dev(iation)?|mittelwert|durchschnitt"
     r"|standardabweichung|moyenne|promedio|gemiddelde|(grand )?totals?|summe|gesamt)"
@@ -52,7 +52,7 @@ def list_row_doubts(
     """Yields a warning for an input that numbers the rows, and for a row of totals.
 
     Raises:
-        DataError: If one of a file's last rows begins with a word such as `Mean`.
+        DataError: If one of a file's last rows has a word like `Mean` below numbers.
     """
     widths = zip(layout.numbers, layout.widths, strict=True)
     scalars = [name for name, width in widths if not width]
@@ -100,10 +100,13 @@ def _find_closing_rows(
     means = values.filled(0).cumsum(1) / np.isfinite(x).cumsum(1).clip(1)
     # An ordinary row comes this close to the mean of every column about once in 10,000
     # rows. In columns of a few whole numbers that is more likely, so the row must also
-    # have a value that no row above has.
+    # have a value that no row above has. In skewed or correlated columns it is far more
+    # likely, so each value must also be the mean itself, rounded to some decimal place.
     tolerance = 1e-4 ** (1 / len(x)) * values.std(1).filled(0)
     for row in rows:
-        is_near = abs(x[:, row] - means[:, row - 1]) <= tolerance
+        mean = means[:, row - 1]
+        is_rounded = np.isclose(x[:, row], [mean.round(n) for n in range(9)]).any(0)
+        is_near = is_rounded & (abs(x[:, row] - mean) <= tolerance)
         if is_near.all() and (x[:, :row] != x[:, [row]]).all(1).any():
             yield row, f"`{names[0]}` is the mean of the rows above"
 
@@ -119,19 +122,27 @@ def _find_closing_words(block: RowBlock, rows: range) -> Iterator[tuple[int, str
     for row in rows:
         cells = ((name, table[name][row].as_py()) for name in names)
         name, cell = next((x for x in cells if x[1] not in (None, "")), ("", None))
-        if not isinstance(cell, str) or re.search(r"\d", cell) or cell in MISSING_WORDS:
+        if not isinstance(cell, str) or cell in MISSING_WORDS:
             continue
         word, column = shorten(cell.strip()), table[name]
         # A word that occurs again in its column is probably an ordinary value.
         is_summary = SUMMARY_WORD.fullmatch(word) and column.to_pylist().count(cell) < 2
-        if is_summary and not file.rules.misreads_cells:
+        if re.search(r"\d", cell) and not is_summary:
+            continue
+        above = ColumnType("numbers").strip(column[:row][-NUM_LAST_ROWS:])
+        texts = above.drop_null().to_pylist()
+        # Among names, the word may be one too, as the surname Means is. It is refused
+        # only below numbers, or below identifiers such as `P017`.
+        is_certain = all(re.search(r"\d", text) for text in texts)
+        if is_summary and is_certain and not file.rules.misreads_cells:
             raise DataError(
                 f"{block.locate(row)}: `{word}` begins a row that summarizes the "
                 "others: delete all such rows, or move it up if it is an example"
             )
-        texts = ColumnType("numbers").strip(column[:row][-NUM_LAST_ROWS:]).drop_null()
-        is_numeric = all(parse_number(x.as_py()) is not None for x in texts)
-        if is_numeric and len(texts) >= MIN_SUMMANDS and name not in used.values():
+        is_numeric = all(parse_number(text) is not None for text in texts)
+        if is_summary:
+            yield row, f"`{word}` begins one of the last rows"
+        elif is_numeric and len(texts) >= MIN_SUMMANDS and name not in used.values():
             yield row, f"`{word}` ends a column of numbers"
 
 

@@ -9,11 +9,12 @@ import pyarrow as pa
 import pytest
 
 from diamond.dsl.vocabulary import Table
-from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
+from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
 from diamond.dsl.vocabulary.transforms import Bands
 from diamond.runtime.data.old_formats import FORMAT_3
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums.regressions.design import Design
+from diamond.runtime.tables.description import apply_description
 from diamond.runtime.tables.files import foreign, foreign_process
 from diamond.runtime.tables.files.reading import Reading, open_new_rows
 from tests.helpers.cohorts import Tables
@@ -63,6 +64,15 @@ def test_labels_that_are_numbers_are_the_values(tables, in_process, ending):
     new = Table("t0"), tables.folder, "t0.*", ["x"], [], Reading()
     assert open_new_rows(*new)[0][0].read_column("x").to_pylist() == [10, 20, 5]
     assert open_new_rows(*new, FORMAT_3)[0][0].read_column("x").to_pylist() == [1, 2, 3]
+
+
+def test_new_rows_follow_the_described_codes_of_a_category(tmp_path, in_process):
+    labels = {"c": {1: "Mann", 2: "Frau"}}
+    write(tmp_path / "a.dta", {"x": [1, 2], "c": [1, 2]}, variable_value_labels=labels)
+    column = SiteColumn("c", codes=(SiteCode("m", (1,)), SiteCode("f", (2,))))
+    config = apply_description(Table("a.dta"), SiteData(columns=(column,)))
+    (block,), _ = open_new_rows(config, tmp_path, "a.dta", ["x"], ["c"], Reading())
+    assert block.read_column("c").to_pylist() == ["m", "f"]
 
 
 def test_single_precision_lies_on_its_edge(tables):
@@ -135,6 +145,7 @@ def test_an_impossible_date_matters_only_in_use(
     [
         (["Mean", "SD", "Median", "Min", "Max", "N"], "line 42: `Mean` begins a row"),
         (["Mittelwert:"], "line 42: `Mittelwert:` begins a row"),
+        (["Mean (n = 40)"], r"line 42: `Mean \(n = 40\)` begins a row"),
         (["Átlag", "Szórás"], "warning: .*line 42: `Átlag` ends a column of numbers"),
         ([None], "warning: .*line 42: `y` is the mean of the rows above"),
     ],
@@ -156,6 +167,19 @@ def test_ordinary_last_rows_are_not_doubted(tables):
     tables.open("inputs = [x]")
     tables.write(c=[1, 2] * 19 + [None, "other"], x=[1, 3] * 19 + [2, 2], y=Y)
     tables.open("inputs = [x]; categories = [c]; missing = drop")
+    assert "warning" not in "".join(tables.log)
+
+
+def test_a_person_called_means_is_kept_with_a_warning(tables):
+    tables.write(who=["Ann", "Bo"] * 19 + ["Means", "Cy"], x=X, y=Y)
+    assert tables.count("inputs = [x]")[0][1] == 40
+    assert re.search("warning: .*line 40: `Means` begins", "".join(tables.log))
+
+
+def test_skewed_columns_are_not_taken_for_their_means(tables):
+    y, *x = np.random.default_rng(0).lognormal(0, 2, (8, 500)).round(2)
+    tables.write(y=y, **dict(zip("abcdefg", x, strict=True)))
+    tables.open()
     assert "warning" not in "".join(tables.log)
 
 
