@@ -198,12 +198,13 @@ def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
 def list_extras(layout: ColumnLayout, config: Table) -> tuple[list[str], list[str]]:
     """Returns the further columns to compare by scale, and those to compare by values.
 
-    The columns of `group` and `time` are in neither list, since each site uses them
-    only to order or to group its own rows.
+    The columns of `group` and `time` are not compared for those roles, since each site
+    uses them only to order or to group its own rows. The values of `group` name
+    persons, so they stay at the site even if a condition tests them.
     """
     ranged = [each.column for each in config.where if isinstance(each, Within)]
     listed = [each.column for each in config.where if isinstance(each, Among)]
-    known = {*layout.names, config.exposure}
+    known = {*layout.names, config.exposure, config.group}
     measured, labelled = (
         [name for name in dict.fromkeys(names) if name and name not in known]
         for names in ((*ranged, config.weight, config.offset), (config.event, *listed))

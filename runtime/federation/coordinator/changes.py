@@ -49,11 +49,7 @@ def review_table(
             `may_differ` names that column.
     """
     known = {int(other): each for other, each in record.scans.items() if each}
-    # If this site's stored statistics have fewer parts than its new ones, they were
-    # stored by a release that did not compare tables. The model may then have been
-    # trained on a conflicting table all along, so a conflict causes a warning, and the
-    # site is not refused.
-    is_stored = site in known and len(known[site]) < len(scan)
+    num_stored_parts = len(known.get(site, scan))
     # Only the first three parts of a scan decide how rows are encoded.
     merged = {other: each[:3] for other, each in enumerate(first) if each}
     encoded = comparison.tabulate(merged | {-1: scan[:3]})
@@ -69,7 +65,12 @@ def review_table(
         subject = "before" if other == site else f"site {other}"
         phrase = f"has `{name}` as {own}, but {subject} as {told[other]}"
         fits = not all(conflict(own, x) for x in told.values())
-        if not (fits or is_stored or name in accepted):
+        # An earlier release compared no column if it stored fewer than four parts of a
+        # scan, and only the inputs and the target if it stored four. The model may have
+        # been trained on a conflict in any other column all along, so such a conflict
+        # causes a warning, and the site is not refused.
+        was_compared = num_stored_parts >= (4 if site in by_site else 5)
+        if was_compared and not (fits or name in accepted):
             raise ValueError(f"{phrase}: {comparison.WAY_OUT}")
         if conflict(own, told[other]) or own.is_unlike(told[other]):
             yield phrase

@@ -21,6 +21,7 @@ from diamond.dsl.diagnostics.wording import (
 )
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import Files
+from diamond.dsl.vocabulary.queries.roles import list_event_values
 from diamond.runtime.data.dataset import (
     Fingerprint,
     LogFn,
@@ -32,6 +33,7 @@ from diamond.runtime.data.sites.doubts import word_doubts
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import meanings
+from diamond.runtime.tables.values import select_names
 from diamond.runtime.tables.wildcards import select_columns
 
 WAY_OUT = (
@@ -161,6 +163,8 @@ def compare_sites(
     patterns = getattr(config, "may_differ", ())
     accepted = select_columns(patterns, columns)
     differences = [x for name in columns for x in _compare(name, columns[name])]
+    if isinstance(config, Table) and config.event in columns:
+        differences += _find_uncensored(config, columns[config.event])
     unusual = {each.column for each in differences}
     shown = sorted(columns, key=lambda name: name not in unusual)[:MAX_LINES]
     lines = ["the sites' tables:"]
@@ -190,7 +194,7 @@ def compare_flows(flows: Sequence[Mapping[str, Any]], config: Table) -> Iterator
     """Yields a line for each site with an unusual share of events or of excluded rows.
 
     These shares reveal what values and scales cannot, such as swapped codes of the
-    event. They are also known under masks and under noise, where scales are not.
+    event. Masks hide the numbers of events, but not those of the excluded rows.
     """
     tested = [*dict.fromkeys(condition.column for condition in config.where)]
     for part, whole, names, text in (
@@ -250,6 +254,30 @@ def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool
         return meanings.have_other_codes(a.labels, b.labels, elsewhere)
 
     return conflict
+
+
+def _find_uncensored(
+    config: Table, by_site: Mapping[int, Column]
+) -> Iterator[Difference]:
+    """Yields a difference for each site that tells only the event's own values.
+
+    A site withholds a rare value of the event's column, and then also its number of
+    events. If it writes 1 for alive and 2 for its few deaths, the others thus learn
+    only of a 1, which conflicts with nothing.
+    """
+    values = list_event_values(config) or (1,)
+    events = [fold_name(x) if isinstance(x, str) else x for x in values]
+    has_censored = {
+        site: len(select_names(events, column.labels)) < len(column.labels)
+        for site, column in by_site.items()
+        if column.labels
+    }
+    phrase = (
+        f"has the event in nearly all its rows: check the codes of `{config.event}`"
+    )
+    for site in has_censored if any(has_censored.values()) else ():
+        if not has_censored[site]:
+            yield Difference(site, str(config.event), phrase)
 
 
 def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:

@@ -10,6 +10,7 @@ mean, and in floating point that subtraction could lose most digits.
 """
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from typing import Any
@@ -23,6 +24,10 @@ from diamond.runtime.tables.scans import (
     to_scan,
 )
 from diamond.runtime.tables.sites import meanings
+
+# A total of one site's rough mean is that mean, and a total of two tells each site the
+# other's. So a rough mean is added up only if this many sites give one, or all do.
+MIN_ROUGH_SITES = 3
 
 
 def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
@@ -59,7 +64,9 @@ def blank_scan(value: Any) -> Scan:
 
 def list_rough(values: Sequence[Any]) -> list[str]:
     """Returns the columns whose rough means the sites with these scans add up."""
-    return sorted({name for value in values for name in to_scan(value).extras.scales})
+    counts = Counter(name for value in values for name in to_scan(value).extras.scales)
+    minimum = min(MIN_ROUGH_SITES, len(values))
+    return sorted(name for name, count in counts.items() if count >= minimum)
 
 
 def list_rough_sums(value: Any, names: Sequence[str]) -> list[Fraction]:

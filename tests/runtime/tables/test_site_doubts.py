@@ -8,15 +8,19 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary import Policy
+from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
 from diamond.runtime.assembly.loading import collect_inputs
 from diamond.runtime.data.old_formats import CURRENT
 from diamond.runtime.data.sites.summaries import check_summary
 from diamond.runtime.failures import DataError, Failure
+from diamond.runtime.federation.coordinator.changes import review_table
+from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.site.consent import list_names
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.reports.run import report_run
 from diamond.runtime.tables.scans import check_scan
 from diamond.runtime.tables.sites.comparison import compare_sites
+from diamond.runtime.tables.sites.moments import blank_scan, list_rough
 from tests.helpers.cohorts import Tables
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import PATIENCE, Consortium
@@ -101,6 +105,56 @@ def test_the_labels_of_codes_are_compared(tables, in_process, labels, grave, mil
         options = {"variable_value_labels": {"e": dict(enumerate(own))}}
         write(tables.folder / f"t{site}.dta", BASE, **options)
     assert compare(tables, tables.open(STUDY, "cox { }")) == [grave, mild]
+
+
+def test_other_codes_are_noticed_at_a_site_with_few_deaths(tables):
+    # The code 2 and the number of events are both withheld, so only the 1 is told.
+    data = open_sites(tables, {}, {"e": [2] * 3 + [1] * 57}, "event_class = 1", rows=5)
+    assert "site 1 has the event in nearly all its rows" in list_doubts(tables, data)
+    data = open_sites(tables, {}, {"e": [1] * 3 + [0] * 57}, "event_class = 1", rows=5)
+    assert "nearly all" not in list_doubts(tables, data)
+
+
+def test_the_names_of_persons_stay_when_a_condition_tests_them(tables):
+    own = {"z": ["ann", "bob", "cy", "dee"] * 15}
+    settings = "group = z; where = [among(column = z, values = [cy], exclude = true)]"
+    data = open_sites(tables, own, own, settings, rows=5)
+    assert "bob" not in json.dumps(data.fingerprint.scans[0])
+
+
+def test_a_described_column_that_is_not_in_use_stays_unnamed(tables, in_process):
+    options = {"variable_value_labels": {"hiv": {0: "no", 1: "yes", 2: "untested"}}}
+    for site in range(2):
+        write(tables.folder / f"t{site}.dta", BASE | {"hiv": [0, 1, 2] * 20}, **options)
+    codes = SiteCode("no", (0,)), SiteCode("yes", (1, 2))
+    description = SiteData(columns=(SiteColumn("hiv", codes=codes),))
+    data = tables.open(STUDY, "cox { }", descriptions=lambda _: description)
+    assert "hiv" not in json.dumps([data.fingerprint.doubts, data.fingerprint.scans])
+
+
+def test_masks_add_up_no_mean_that_too_few_sites_give(tables):
+    data = open_sites(tables, {"z": Z}, {"z": [2] * 55 + [*Z[:5]]}, "weight = z")
+    full, withheld = map(blank_scan, data.fingerprint.scans.values())
+    assert list_rough([full, withheld]) == ["x", "y"]
+    assert list_rough([full, full, withheld]) == ["x", "y"]
+    assert list_rough([full, full, full, withheld]) == ["x", "y", "z"]
+
+
+def test_a_scan_without_extras_still_guards_its_units(tables):
+    def scan(**own):
+        scans = open_sites(tables, {}, own, "event_class = 1").fingerprint.scans
+        return json.loads(json.dumps(scans[1]))
+
+    usual, record = scan(), Record()
+    record.scans = {"0": usual, "1": usual[:4]}
+
+    def review(new):
+        return [*review_table(tables.scheme.data, [usual] * 2, record, 1, new)]
+
+    with pytest.raises(ValueError, match="`x` as"):
+        review(scan(x=BASE["x"] * 100))
+    # The event was never compared, so the run may have had these codes all along.
+    assert "`e` as 1, 2" in review(scan(e=E + 1))[0]
 
 
 def test_rare_values_stay_and_the_rest_is_in_the_consent(tables):
