@@ -326,9 +326,14 @@ def write_adapter(
         # Fused projections, such as q, k and v, share A and each take a slice of B.
         # Each expert has an A of its own.
         a_copies = [each for each in a for _ in range(len(b_slices) // len(a))]
+        # `transformers` 5 fuses the experts and may rename the mixture. `peft` follows
+        # that only for last names, and would skip these layers under their paths. All
+        # blocks have the same adapters, so a last name selects no layer too many.
+        is_mixture = model.experts is not None and ".mlp." in path
+        keeps_path = adapter.targets and not is_mixture
         for name, a_copy, b in zip(mapping.hf_names, a_copies, b_slices, strict=True):
             module = name.removesuffix(".weight")
-            modules.add(module if adapter.targets else module.split(".")[-1])
+            modules.add(module if keeps_path else module.split(".")[-1])
             prefix = f"base_model.model.{module}"
             hf_tensors[f"{prefix}.lora_A.weight"] = a_copy.T
             hf_tensors[f"{prefix}.lora_B.weight"] = b.reshape(len(b), -1).T
