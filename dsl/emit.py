@@ -20,10 +20,11 @@ from diamond.dsl.syntax.formatter import format_blocks
 from diamond.dsl.syntax.parser import parse_value
 from diamond.dsl.syntax.printer import build_node, build_settings
 from diamond.dsl.syntax.spans import replace_spans
-from diamond.dsl.vocabulary import Chats, Transformer
+from diamond.dsl.vocabulary import Chats, Expert, Transformer
 from diamond.dsl.vocabulary.base.arguments import Field
 from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.hardware import Hardware
+from diamond.dsl.vocabulary.queries.experts import MIXTURE_SETTINGS, find_own_experts
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Link, Replicas, Scheme
 from diamond.dsl.vocabulary.training import Train
@@ -36,7 +37,8 @@ def emit_scheme(scheme: Scheme, *, with_defaults: bool = False) -> str:
     Args:
         scheme: A scheme that was loaded from text or built in Python.
         with_defaults: Also write arguments that have their default value. Defaults of
-            None are always omitted, because the language has no literal for None.
+            None are always omitted, because the language has no literal for None. So
+            are the defaults of experts in a block that does not declare any.
 
     Returns:
         Text that loads to an equal scheme, except that `with_defaults` makes the
@@ -62,14 +64,8 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     for word, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
             body = build_body(term)
-            # Beside chats, an omitted `context` has another default.
-            is_usual = (
-                isinstance(term, Transformer) and term.context == Transformer.context
-            )
-            if is_usual and isinstance(scheme.data, Chats) and not with_defaults:
-                body.append(
-                    tree.Setting(tree.Name("context"), build_node(Transformer.context))
-                )
+            if isinstance(term, Transformer):
+                body = _adjust_defaults(body, term, scheme)
             yield _build_block(word, body, label=tree.Name(term_name(term)))
     if with_defaults or scheme.train != Train():
         yield _build_block("train", build_body(scheme.train))
@@ -92,6 +88,32 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
         yield _build_block("policy", build_body(scheme.policy))
     if scheme.vary:
         yield _build_block("vary", map(_build_domain, scheme.vary))
+
+
+def _adjust_defaults(
+    body: list[tree.Setting], model: Transformer, scheme: Scheme
+) -> list[tree.Setting]:
+    """Adds the defaults that a transformer must state, and drops those it must not."""
+    # Beside chats, an omitted `context` has another default.
+    needed = ["context"] if isinstance(scheme.data, Chats) else []
+    if model.experts is None:
+        body = _drop_expert_defaults(body, model)
+    elif scheme.train.pretrained is not None:
+        needed.append("balance")  # If it is omitted, `config.json` decides.
+    written = {setting.name.text for setting in body}
+    return body + [
+        tree.Setting(tree.Name(name), build_node(getattr(model, name)))
+        for name in needed
+        if name not in written
+    ]
+
+
+def _drop_expert_defaults(
+    settings: Iterable[tree.Setting], term: Transformer | Expert
+) -> list[tree.Setting]:
+    """Omits the defaults of experts, which only the block that has them may state."""
+    unset = {x for x in MIXTURE_SETTINGS if getattr(term, x) == getattr(type(term), x)}
+    return [setting for setting in settings if setting.name.text not in unset]
 
 
 def _build_domain(domain: Domain) -> tree.Setting:
@@ -128,6 +150,10 @@ def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Sta
     for parallel in scheme.parallelism:
         strategy = build_node(parallel.strategy, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.Call)
+        term, has_own = parallel.strategy, find_own_experts(scheme.model) is not None
+        if has_own and isinstance(term, Expert) and isinstance(strategy, tree.Call):
+            arguments = _drop_expert_defaults(strategy.arguments, term)
+            strategy = tree.Call(strategy.name, tuple(arguments))
         yield tree.StrategySetting(strategy, tree.Name(parallel.axis))
     for rule in scheme.shards:
         dims = tuple(tree.Name(dim) for dim in rule.dims)
