@@ -140,8 +140,8 @@ def compile(
     On the built-in `transformer`, a loss of your own gets the logits of whole examples.
     Under `sequence` and `tensor` parallelism, which shard the logits, each device must
     therefore gather them. The scheme's built-in loss works on the shards, and needs
-    less memory. Under `expert` parallelism, Diamond adds the mixture of experts'
-    load-balancing term to your loss.
+    less memory. If the model is a mixture of experts, Diamond adds its load-balancing
+    term to your loss.
 
     An `nnx.Variable` that is neither a parameter nor a batch statistic is averaged
     after each step, over the replicas that synchronize at every step. An integer one,

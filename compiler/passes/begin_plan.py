@@ -12,7 +12,7 @@ from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_segments, sort_replicas
 from diamond.dsl.vocabulary import Coded, Ensemble, Expert, Population, Quorum, Scheme
-from diamond.dsl.vocabulary.queries.experts import find_experts
+from diamond.dsl.vocabulary.queries.experts import find_experts, find_own_experts
 from diamond.dsl.vocabulary.queries.roles import (
     count_unit_rows,
     find_person_column,
@@ -33,6 +33,7 @@ def begin_plan(
             axis). Empty unless the data is partitioned.
     """
     average, privacy = scheme.train.average, scheme.train.privacy
+    own_experts = find_own_experts(scheme.model)
     # Use mesh order, so that the plan is independent of the order of declarations.
     schedules = [merge_schedules(block) for block in sort_replicas(scheme)]
     return Plan(
@@ -52,6 +53,7 @@ def begin_plan(
         example_clip=None if privacy is None else privacy.clip,
         person_rows=count_unit_rows(scheme) if find_person_column(scheme) else None,
         skip_spikes=scheme.train.skip_spikes,
+        balance=own_experts.balance if own_experts else 0.0,
     )
 
 

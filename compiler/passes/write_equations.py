@@ -101,7 +101,7 @@ def _write_gradient(plan: Plan) -> Iterator[str]:
         for axis in plan.axes
         if isinstance(axis.strategy, vocabulary.Expert) and not plan.partitioned_axes
     }
-    balance = sum(moe.balance for moe in moe_by_axis.values())
+    balance = plan.balance or sum(moe.balance for moe in moe_by_axis.values())
     penalty = f" + {balance:g} imbalance of experts" if balance else ""
     yield f"g = gradient of the mean loss{penalty} at x over {shard}"
 

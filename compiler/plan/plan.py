@@ -93,6 +93,7 @@ class Plan:
             which it waits. It is empty until the step's work has been counted.
         stage_blocks: The number of blocks of each stage of a pipeline, if they differ.
             The stacked `tensors` then include rows of padding.
+        balance: The weight of the balance loss, if the model has `experts` of its own.
 
     Example:
         >>> axes = (MeshAxis("site", 2, is_loose=True), MeshAxis("host", 4))
@@ -132,6 +133,7 @@ class Plan:
     idle_shares: tuple[float, ...] = ()
     stage_blocks: tuple[int, ...] = ()
     person_rows: int | None = None
+    balance: float = 0.0
 
     @property
     def axis_sizes(self) -> dict[str, int]:

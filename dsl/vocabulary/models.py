@@ -164,6 +164,7 @@ class Transformer(Term):
     that `expansion` gives, and a router sends each token to `top_k` of them. No token
     is dropped, unless `expert` spreads the experts over several devices. The balance
     loss is computed for each example, so it does not depend on how a batch is split.
+    Under `sequence`, however, each device computes it for its own part of the example.
     A pretrained mixture has none unless its config has `output_router_logits`, and the
     weight is then `top_k` times its `router_aux_loss_coef`. `transformers` pools that
     loss over the layers and the batch, so its value differs slightly.

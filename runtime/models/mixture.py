@@ -123,8 +123,8 @@ class Mixture(nnx.Module):
         y, slots = self._dispatch_and_combine(tokens, weights.astype(x.dtype), choices)
         has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
         dropped = 1 - has_slot.mean(axis=1, dtype=probabilities.dtype)
-        # A model's own experts are balanced within each example, so that the loss is
-        # the same on every mesh. The others are balanced over all tokens of `x`.
+        # A model's own experts are balanced within each example, so that the split of a
+        # batch does not matter. The others are balanced over all tokens of `x`.
         num_groups = len(x) if self.belongs_to_model else 1
         imbalances = jax.vmap(compute_balance_loss)(
             probabilities.reshape(num_groups, -1, self.routing.experts),

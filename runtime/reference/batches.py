@@ -87,9 +87,12 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
     if not task.has_sharded_layers:
         if count_devices(scheme, Tensor, Sequence, Expert) > 1:
             return count_devices(scheme, Rows)  # XLA's axes compute as one device.
-    elif task.routed_loss is not None or has_pipeline_codec(scheme):
+    elif (
+        task.routed_loss or find_strategy(scheme, Expert) or has_pipeline_codec(scheme)
+    ):
         # Tokens compete for expert capacity, and share the statistics of a pipeline's
-        # codec, within one microbatch of one device.
+        # codec, within one microbatch of one device. ZeRO's codec needs a part for each
+        # device of an `expert` axis, even if no token is dropped.
         num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
         return count_devices(scheme, Expert, Zero, Rows) * num_microbatches
     zero = find_strategy(scheme, Zero)

@@ -165,10 +165,9 @@ def make_built_in_task(
         return build(spec, train, stage_blocks, num_chunks, optimizer)
     splits: list[Any] = [*iter_active_strategies(scheme, Pipeline, Sequence)]
     splits += iter_strategies(scheme, Expert)
-    for split in splits:
-        read = check_loss_of_outputs(
-            _build_shard(spec, UNSHARDED), loss, shapes, *split
-        )
+    is_balanced = spec.experts is not None and spec.experts.balance > 0
+    for split in splits or [None] * is_balanced:
+        read = check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, split)
     task = _build_model_task(
         spec, train, stage_blocks, num_chunks, optimizer, loss, shapes
     )

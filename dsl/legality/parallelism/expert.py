@@ -131,3 +131,21 @@ def check_capacity(scheme: Scheme) -> Iterator[Finding]:
                 "drop none",
                 severity="warning",
             )
+
+
+def report_unbalanced_loss(action: str) -> Finding:
+    """Returns the error about a loss to which the balance term cannot be added.
+
+    Args:
+        action: Verb phrase for the offending use, e.g. "reads `head` of the model".
+    """
+    return Finding(
+        "D125",
+        f"your loss {action}, but with the balance term of `experts` it only has the "
+        "model's output",
+        ("model", "experts"),
+        expected="a loss that calls the model and only uses its output",
+        help="replace parameter penalties with the optimizer's `weight_decay`, or set "
+        "`balance = 0` in `model`",
+        is_unbuilt=True,
+    )

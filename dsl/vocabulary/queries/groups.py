@@ -23,13 +23,17 @@ _LAYERS_OF_PEFT = {
     "gate_proj": ("mlp/up",),
     "up_proj": ("mlp/up",),
     "down_proj": ("mlp/down",),
-    "gate": ("mlp/router",),
-    "w1": ("mlp/up",),
-    "w2": ("mlp/down",),
-    "w3": ("mlp/up",),
     "c_attn": ("attention/qkv",),
     "c_fc": ("mlp/up",),
     "c_proj": ("attention/out", "mlp/down"),
+}
+# These names of mixtures count only if they are written out, since a pattern such as
+# `*3*` means a block, and not `w3`.
+_LAYERS_OF_MIXTURES = {
+    "gate": "mlp/router",
+    "w1": "mlp/up",
+    "w2": "mlp/down",
+    "w3": "mlp/up",
 }
 
 
@@ -53,7 +57,15 @@ def is_target(layer: str, patterns: Iterable[str]) -> bool:
     names += [name for name, own in _LAYERS_OF_PEFT.items() if names[0].endswith(own)]
     last = names[0].rpartition("/")[2]
     names += [last] if last.endswith("_proj") or last in _LAYERS_OF_PEFT else []
-    return any(fnmatchcase(name, pattern) for name in names for pattern in patterns)
+    exact = [
+        name
+        for name, own in _LAYERS_OF_MIXTURES.items()
+        if name == last or names[0].endswith(own)
+    ]
+    return any(
+        pattern in exact or any(fnmatchcase(name, pattern) for name in names)
+        for pattern in patterns
+    )
 
 
 def find_group(train: Train, path: str) -> Group:

@@ -25,6 +25,7 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.step.task import Batch, BatchShapes, Params, Task, trace_init
 from diamond.dsl.legality.finding import Finding, LegalityError
+from diamond.dsl.legality.parallelism.expert import report_unbalanced_loss
 from diamond.dsl.legality.parallelism.pipeline_module import (
     ModuleParts,
     report_call_mismatch,
@@ -205,25 +206,31 @@ def check_loss_of_outputs(
     model: FunctionalModule,
     loss: LossFn,
     shapes: BatchShapes,
-    axis: Axis,
-    strategy: Strategy,
+    split: tuple[Axis, Strategy] | None,
 ) -> tuple[str, ...]:
-    """Returns the arrays of a batch that a loss of a split model reads.
+    """Returns the arrays of a batch that a loss reads, if it only gets a stand-in.
+
+    That is so if `split` names a strategy that divides the model. If it is None, the
+    stand-in collects the balance term of a mixture of experts.
 
     Raises:
         LegalityError: If the loss needs more of the model than its outputs.
     """
+    may_repeat = split is None or not isinstance(split[1], Pipeline)
 
     def run(batch: Batch, params: Params) -> Any:
-        module, may_repeat = model.merge(params), not isinstance(strategy, Pipeline)
+        module = model.merge(params)
         return loss(ModelProbe(lambda c: module(*c.positional), may_repeat), batch)
+
+    def report(action: str) -> Finding:
+        if split is None:
+            return report_unbalanced_loss(action)
+        return report_unsupported_loss(split[0], action, term_name(split[1]))
 
     arguments = trace_init(model.init), dict(shapes)
     # The loss's own errors are not blamed on the strategy.
     jax.eval_shape(lambda params, batch: loss(model.merge(params), batch), *arguments)
-    with _report_errors(
-        partial(report_unsupported_loss, axis, name=term_name(strategy))
-    ):
+    with _report_errors(report):
         return tuple(select_read(run, *reversed(arguments)))
 
 

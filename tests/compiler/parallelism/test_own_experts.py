@@ -9,8 +9,20 @@ from flax import nnx
 
 import diamond
 from diamond.compiler.program.build import build_program
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary import Call, Expert, Lora, Pipeline, Sequence, Tensor, Zero
+from diamond.dsl.vocabulary import (
+    Call,
+    Expert,
+    Int8,
+    Lora,
+    Pipeline,
+    Sequence,
+    Tensor,
+    Zero,
+)
+from diamond.dsl.vocabulary.queries.groups import is_target
 from diamond.runtime.models import make_module_factory
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
@@ -100,3 +112,59 @@ def test_a_run_warns_once_and_reports_the_dropped_share(tmp_path, capsys):
     result = diamond.run(scheme, tmp_path)
     assert result.metrics["dropped"] > 0.5
     assert capsys.readouterr().err.count("the experts have no room") == 1
+
+
+@pytest.mark.parametrize(
+    ("model", "strategy"),
+    [("", "zero"), ("", "expert(experts = 4)"), ("experts = 4; top_k = 1", "expert")],
+)
+def test_a_scheme_with_its_defaults_declares_experts_once(model, strategy):
+    scheme, _ = load_text(f"""
+        model transformer {{ {model} }}
+        data text {{ batch = 4 }}
+        mesh {{ lane = 2 }}
+        parallelism {{ {strategy} over lane }}
+    """)
+    loaded, _ = load_text(emit_scheme(scheme, with_defaults=True))
+    assert (loaded.model, loaded.parallelism) == (scheme.model, scheme.parallelism)
+
+
+def test_a_block_number_in_a_target_does_not_select_the_layers_of_mixtral():
+    assert is_target("blocks/3/mlp/up/", ["*3*"])
+    assert not is_target("blocks/0/mlp/up/", ["*3*"])
+    assert is_target("blocks/0/mlp/up/", ["w3"])
+    assert is_target("blocks/0/mlp/up/", ["*_proj"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+@pytest.mark.parametrize("axis", [("site", 1, {}), ("lane", 2, Expert())], ids=str)
+def test_the_equations_have_the_balance_term(axis):
+    assert "loss + 0.1 imbalance of experts at" in build(axis)[2].plan.equations[0]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_a_loss_that_reads_a_balanced_mixture_is_refused():
+    def loss(model, batch):
+        return model(batch["x"]).mean() + model.embed[...].sum()
+
+    scheme = cut_scheme(("site", 1, {}), model=MODEL)
+    with pytest.raises(LegalityError, match=r"reads `embed`.* balance term"):
+        make_task(scheme, Tokens(), loss=loss)
+    plain = dataclasses.replace(scheme, model=dataclasses.replace(MODEL, balance=0.0))
+    task = make_task(plain, Tokens(), loss=loss)
+    value = jax.eval_shape(task.training_loss, task.abstract_params(), tokens_at(0))
+    assert value.shape == ()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_the_codec_of_zero_meets_experts_that_drop_and_balance_nothing():
+    axes = ("host", 2, Zero(2, Int8())), ("lane", 2, Expert(capacity=2.0))
+    model = dataclasses.replace(shards.MODEL, layers=1, experts=4, balance=0.0)
+    scheme = cut_scheme(*axes, model=model, optimizer=SGD)
+    task = make_task(scheme, Tokens())
+    program = build_program(scheme, task, Tokens().example_shapes())
+    pair = Pair(program, ReferenceEngine(scheme, task))
+    follow_copies(pair, tokens_at, steps=2, tolerance=1e-10)

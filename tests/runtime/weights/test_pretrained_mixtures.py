@@ -8,8 +8,9 @@ import pytest
 
 import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.hub.hugging_face import build_config, parse_settings
-from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
+from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face, write_adapter
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -208,6 +209,14 @@ def test_a_pretrained_mixture_is_balanced_only_on_request(tmp_path):
     assert load(tmp_path, model="balance = 0.01").model.balance == 0.01
 
 
+@pytest.mark.parametrize("model", ["", "balance = 0.01"])
+def test_the_balance_of_a_pretrained_mixture_survives_as_text(tmp_path, model):
+    write_config(tmp_path)
+    scheme = load(tmp_path, model=model)
+    (tmp_path / "a.diamond").write_text(emit_scheme(scheme))
+    assert diamond.load(tmp_path / "a.diamond") == scheme
+
+
 @pytest.mark.parametrize(
     ("changed", "mesh", "message"),
     [
@@ -231,3 +240,17 @@ def test_a_capacity_warns_that_it_drops_tokens(tmp_path):
     write_config(tmp_path)
     with pytest.warns(UserWarning, match="`capacity = 1.25` drops the tokens"):
         load(tmp_path, "parallelism { expert over a }")
+
+
+def test_an_adapter_names_experts_and_routers_as_peft_can_convert_them(tmp_path):
+    # `peft` finds the fused experts of `transformers` 5 only by their last names.
+    write_config(tmp_path)
+    scheme = load(tmp_path, train='adapt = lora(rank = 1, targets = ["*/mlp/*"])')
+    tensors = {"embed": np.zeros((256, 32))}
+    for name, a, b in ("router", (32, 1), (1, 6)), ("down", (6, 128, 1), (6, 1, 32)):
+        for block in range(2):
+            prefix = f"blocks.{block}.mlp.{name}.adapter"
+            tensors |= {f"{prefix}.a": np.zeros(a), f"{prefix}.b": np.zeros(b)}
+    write_adapter(scheme, tensors, tmp_path / "adapter", None)
+    config = json.loads((tmp_path / "adapter/adapter_config.json").read_text())
+    assert config["target_modules"] == ["down_proj", "gate"]
