@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.legality.data import advise_path, find_path_problem
@@ -32,9 +33,32 @@ from diamond.dsl.vocabulary.hub.imported import (
     get_folder,
 )
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
+from diamond.dsl.vocabulary.queries.groups import is_target
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
+
+# The folder is not trusted, so only this many blocks, and layers in each, are compared
+# with LoRA's targets. A run compares all of them.
+_MAX_COMPARED = 256
+
+
+class _Blocks(NamedTuple):
+    """What an import has found out about its model's blocks.
+
+    Attributes:
+        number: The number of blocks.
+        path: The path of their list.
+        obstacle: Why they cannot run one at a time, or "" if they can.
+        layers: The paths in a block that LoRA can adapt, such as `mlp/up_proj/`.
+        arrays: The number of arrays that a block passes to the next.
+    """
+
+    number: int
+    path: str
+    obstacle: str
+    layers: list[str]
+    arrays: int
 
 
 def advise_import(name: str) -> str:
@@ -72,7 +96,7 @@ def check_imported_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
         place = ("model", "folder")
         yield Finding("D150", found[0], place, help=found[1], severity="warning")
     elif blocks := _read_blocks(root / name / PREPROCESSING_FILE):
-        yield from _check_blocks(scheme, name, *blocks)
+        yield from _check_blocks(scheme, name, blocks)
 
 
 def check_rows(scheme: Scheme) -> Iterator[Finding]:
@@ -102,29 +126,37 @@ def check_has_blocks(scheme: Scheme, name: str, is_imported: bool) -> Iterator[F
         )
 
 
-def _read_blocks(file: Path) -> tuple[int, str, str] | None:
-    """Returns the blocks' number, their path, and why they cannot run one at a time.
-
-    The result is None for a file that cannot be read, which a run will report.
-    """
+def _read_blocks(file: Path) -> _Blocks | None:
+    """Reads the blocks, or returns None for a bad file, which a run will report."""
     errors = OSError, ValueError, TypeError, AttributeError, RuntimeError, OverflowError
     with contextlib.suppress(*errors):
         if file.is_file() and file.stat().st_size <= MAX_FILE_BYTES[file.name]:
             blocks = json.loads(file.read_bytes()).get("blocks", {})
             # The folder is not trusted, and its texts are printed.
             path, why = (ascii(blocks.get(x, ""))[1:-1] for x in ("path", "obstacle"))
-            return int(blocks.get("count", 0)), path[:200], why[:200]
+            layers = [str(x)[:200] for x in blocks.get("layers", [])]
+            count, arrays = (int(blocks.get(x, 0)) for x in ("count", "arrays"))
+            return _Blocks(count, path[:200], why[:200], layers, arrays)
     return None
 
 
-def _check_blocks(
-    scheme: Scheme, name: str, count: int, path: str, obstacle: str
-) -> Iterator[Finding]:
+def _find_adapter_obstacle(scheme: Scheme, blocks: _Blocks) -> str:
+    """Returns the obstacle of blocks that LoRA adapts differently, or else ""."""
+    targets = scheme.train.adapt.targets if scheme.train.adapt else ()
+    indices = range(min(blocks.number, _MAX_COMPARED))
+    for layer in blocks.layers[:_MAX_COMPARED] if targets else ():
+        if len({is_target(f"{blocks.path}/{i}/{layer}", targets) for i in indices}) > 1:
+            return "the `targets` of `lora` differ from block to block"
+    return ""
+
+
+def _check_blocks(scheme: Scheme, name: str, blocks: _Blocks) -> Iterator[Finding]:
     """Refuses the settings that the blocks of an imported model do not allow."""
-    if count < 1:
+    if (count := blocks.number) < 1:
         yield from check_has_blocks(scheme, name, is_imported=True)
         return
-    reason = obstacle or find_layer_problem(path)
+    obstacle = blocks.obstacle or _find_adapter_obstacle(scheme, blocks)
+    reason = obstacle or find_layer_problem(blocks.path)
     if reason and scheme.train.offload == "parameters":
         message = f"`offload = parameters` runs the blocks one at a time, but {reason}"
         place, advice = ("train", "offload"), "use `offload = optimizer`"
@@ -135,8 +167,12 @@ def _check_blocks(
             continue
         yield from check_unsharded(scheme, axis)
         errors = list(check_depth(axis, pipeline, count, ""))
-        # Only the mesh engine needs unequal stages to be listed, so that is a warning
-        # for a scheme that could also run on hosts.
+        # Only the mesh engine needs unequal stages to be listed, and sends a single
+        # array. So these are warnings for a scheme that could also run on hosts.
         is_mild = find_hosted_pipeline(scheme) is not None and not errors
-        for finding in check_own_depth(scheme, axis, pipeline, count, f"`{name}`"):
+        findings = list(check_own_depth(scheme, axis, pipeline, count, f"`{name}`"))
+        if blocks.arrays > 1:
+            reason = f"they pass {blocks.arrays} arrays on, and a stage sends one"
+            findings.append(report_uncut(axis, reason))
+        for finding in findings:
             yield replace(finding, severity="warning") if is_mild else finding

@@ -28,7 +28,7 @@ from diamond.runtime.hub.graphs.graph import (
     TensorSpec,
     iter_refs,
 )
-from diamond.runtime.hub.graphs.interpreter import MAX_RANK, MAX_VALUES
+from diamond.runtime.hub.graphs.interpreter import GATHER, MAX_RANK, MAX_VALUES
 from diamond.runtime.hub.graphs.operators.table import find_call_problem
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
@@ -133,6 +133,8 @@ def _read_graph(
         read.append(Node(_read_name(op), values, dim and check_count(dim), "", *block))
         if problem := find_call_problem(op, values):
             raise ValueError(problem)
+        # That operator would let a stored model read the examples of other devices.
+        _require(not op.startswith(GATHER), f"only a loss may call `{GATHER}`")
         _require(values.get("dtype") in (None, *DTYPES), "a `dtype` is unknown")
         _require(known >= {*iter_refs(values)}, f"node {index} reads an unknown value")
         known.add(Ref("node", index))

@@ -86,18 +86,23 @@ def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
             step, *rest = rest
             steps.append(step)
             continue
+        blocks, rest = rest[: len(names)], rest[len(names) :]
         try:
-            steps.append(_link_chain(model, rest[: len(names)]))
+            steps.append(_link_chain(model, blocks, rest))
         except ValueError as error:
             return CutGraph(pieces, str(error))
-        rest = rest[len(names) :]
     if len(steps) == len(pieces):
         return CutGraph(pieces, "the model calls no list that holds only blocks")
     return CutGraph(steps, "")
 
 
-def _link_chain(model: GraphModel, pieces: Sequence[Piece]) -> Chain:
-    """Returns the pieces as a chain, or raises `ValueError` with the reason."""
+def _link_chain(
+    model: GraphModel, pieces: Sequence[Piece], later: Sequence[Piece]
+) -> Chain:
+    """Returns the pieces as a chain, or raises `ValueError` with the reason.
+
+    `later` has all pieces that follow them in the graph.
+    """
     names = model.main_blocks
     if tuple(piece.block for piece in pieces) != names:
         raise ValueError("the model does not call them once each, in their order")
@@ -112,6 +117,12 @@ def _link_chain(model: GraphModel, pieces: Sequence[Piece]) -> Chain:
         positions = tuple(map(piece.reads.index, before.writes))
         if carried.setdefault(piece.graph, positions) != positions:
             raise ValueError(f"`{piece.block}` takes its input in another place")
+    # A chain returns only the last block's results. Some heads, such as those for
+    # segmentation, also read what earlier blocks have computed.
+    needed = {ref for piece in later for ref in piece.reads}
+    for piece in pieces[:-1]:
+        if not needed.isdisjoint(piece.writes):
+            raise ValueError(f"the code after them reads the output of `{piece.block}`")
     # If no later block is of the first one's kind, its input is what has been learned.
     carried.setdefault(pieces[0].graph, tuple(sorted(pieces[0].learned)))
     if len(carried) > MAX_KINDS:
@@ -240,9 +251,27 @@ def _make_piece(
 
 
 def describe_blocks(model: GraphModel) -> dict[str, Any]:
-    """Returns what an import stores of the blocks, so that `check` reads no graph."""
+    """Returns what an import stores of the blocks, so that `check` reads no graph.
+
+    `layers` has the paths in a block that LoRA can adapt, and `arrays` is the number of
+    arrays that a block passes to the next.
+    """
     path, count = model.locate_blocks()
-    return {"count": count, "path": path, "obstacle": find_stage_obstacle(model)}
+    first = model.list_shapes(model.main_blocks[0]) if model.main_blocks else {}
+    layers = [
+        name.removesuffix("weight").replace(".", "/")
+        for name, (_, role) in first.items()
+        if role in ("matrix", "transposed")
+    ]
+    steps = cut_graph(model, model.graphs["train"]).steps
+    arrays = sum(len(step.carried[0]) for step in steps if isinstance(step, Chain))
+    return {
+        "count": count,
+        "path": path,
+        "obstacle": find_stage_obstacle(model),
+        "layers": layers,
+        "arrays": arrays,
+    }
 
 
 def find_stage_obstacle(model: GraphModel) -> str:

@@ -168,6 +168,9 @@ def _call_block(
     **kwargs: Any,
 ) -> Any:
     """Stands in for a block's `forward`. `traced` has the sources by form of call."""
+    # A mark names its source by the block alone, and so cannot tell two calls apart.
+    if name in called:
+        _refuse_call()
     called.add(name)
     # A block may change a list or a dict that it gets, so these are not taken apart,
     # and keep the block from being a repeat.

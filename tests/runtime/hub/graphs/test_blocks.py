@@ -13,6 +13,7 @@ from diamond.compiler.compat import iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.dsl.check.imported import check_imported_files
 from diamond.dsl.load import load_text
+from diamond.runtime.hub.graphs.graph import Node, Ref
 from diamond.runtime.hub.graphs.interpreter import run_graph
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.graphs.pieces import cut_graph
@@ -25,6 +26,7 @@ EQUAL, ALTERNATING = ("tanh",) * 4, ("tanh", "tanh", "tanh", "sin")
 THREE_KINDS = ("tanh", "sin", "cos", "tanh")
 X = np.random.default_rng(1).random((8, 8, 8, 1), np.float32)
 BATCH = {"x": X, "y": np.arange(8, dtype=np.int32)}
+KEY = jax.random.key(0)
 
 
 @pytest.fixture(autouse=True)
@@ -77,6 +79,23 @@ def test_a_block_that_reads_past_the_one_before_breaks_the_chain():
     assert not cut_graph(model, evaluation).obstacle
 
 
+def test_the_code_after_the_blocks_may_read_the_output_of_an_earlier_one():
+    model = make_model()
+    graph, weights = model.graphs["eval"], draw_weights(model)
+    sums = [node for node in graph.nodes if node.op == "add.Tensor"]
+    graph.outputs.append(sums[2].args["x"])
+    module = GraphModule(model, nnx.Rngs(0), weights)
+    module.eval()
+    run = jax.jit(lambda x: (module(x), run_graph(graph, [x], weights, KEY)[0]))
+    for found, expected in zip(*run(X), strict=True):
+        np.testing.assert_allclose(found, expected, 1e-5, 1e-6)
+    assert "output of `body.layers.1`" in cut_graph(model, graph).obstacle
+
+
+SOME_BLOCKS = 'adapt = lora(rank = 2, targets = ["body/layers/[23]/up"])'
+LORA = 'adapt = lora(rank = 2, targets = ["body/layers/*/up"])'
+
+
 @pytest.mark.parametrize(
     ("activations", "sharing", "train", "words"),
     [
@@ -85,6 +104,8 @@ def test_a_block_that_reads_past_the_one_before_breaks_the_chain():
         (THREE_KINDS, pipeline(), "", "3 different functions"),
         (THREE_KINDS, "replicas over a {}", "offload = parameters", "3 different"),
         (EQUAL, pipeline("blocks = [1, 2]"), "", "the model has 4 blocks"),
+        (EQUAL, pipeline(), SOME_BLOCKS, "between its blocks"),
+        (EQUAL, "replicas over a {}", f"offload = parameters; {SOME_BLOCKS}", "`offl"),
         (EQUAL, "parallelism { rows over a }", "", "`rows` cannot split"),
     ],
 )
@@ -102,8 +123,42 @@ def test_check_refuses_what_a_run_refuses(tmp_path, activations, sharing, train,
 
 def test_check_passes_what_the_blocks_allow(tmp_path):
     write_deep_model(tmp_path / "base", make_model())
-    scheme, _ = load_text(write_scheme(pipeline(), "remat = block"))
+    scheme, _ = load_text(write_scheme(pipeline(), f"remat = block; {LORA}"))
     assert not list(check_imported_files(scheme, tmp_path))
+
+
+def test_only_stages_on_hosts_and_offloading_pass_several_arrays_on(tmp_path):
+    model = make_model()
+    # In place of its mask, each block reads the activation of the block before it. The
+    # first reads a second embedding, and the code after the blocks reads the last one.
+    for graph in model.graphs.values():
+        nodes = [*enumerate(graph.nodes)]
+        masks = [node for _, node in nodes if node.op == "mul.Tensor"]
+        others = [Ref("node", at) for at, node in nodes if node.op == "tanh.default"]
+        embedded = next(at for at, node in nodes if node.op == "linear.default")
+        graph.nodes[embedded - 1] = graph.nodes[embedded]
+        for node, other in zip(
+            masks, [Ref("node", embedded - 1), *others], strict=False
+        ):
+            node.args["other"] = other
+        args = {"x": graph.nodes[-2].args["x"], "other": others[-1]}
+        graph.nodes[-2] = Node("mul.Tensor", args, 0)
+    write_deep_model(tmp_path / "base", model)
+
+    def check(text):
+        return [*check_imported_files(load_text(text)[0], tmp_path)]
+
+    assert not check(write_scheme(train="offload = parameters"))
+    text = write_scheme(pipeline())
+    assert [x.severity for x in check(text)] == ["warning"]
+    # A host holds the inner axes of a mesh, so these stages cannot be hosts.
+    text = text.replace("a = 2", "b = 2; a = 2")
+    text = text.replace("over a }", "over a; zero over b }")
+    [finding] = check(text)
+    assert finding.severity == "error"
+    assert "pass 2 arrays on" in finding.message
+    with pytest.raises(Exception, match="pass 2 arrays on"):
+        diamond.compile(load_text(text)[0], root=tmp_path)
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +179,6 @@ def train_steps(tmp_path_factory):
 
 
 ZERO = "parallelism { zero(stage = 3) over a }"
-LORA = 'adapt = lora(rank = 2, targets = ["body/layers/*/up"])'
 GROUPS = (
     'groups = [group(paths = ["body/layers/1/*"], rate = 3)]; '
     'optimizer = adamw(lr = 0.1, weight_decay = 1, mask = "body/*/weight")'

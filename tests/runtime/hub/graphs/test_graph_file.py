@@ -66,6 +66,7 @@ PRODUCT = '"mul.Tensor",{"x":{"input":0},"other":{"tensor":"a.b"}}'
         ('"format":2', '"format":3', "upgrade"),
         ('"max":5},0]', '"max":5},0,"a"]', "unknown block"),
         ("mul.Tensor", "os.system", "`os.system` is not supported"),
+        (PRODUCT, '"gather_batch",{"x":{"input":0},"parts":1}', "only a loss"),
         ('"max"', '"out"', "argument `out`"),
         ('{"node":0}', '{"node":1}', "node 1 reads an unknown value"),
         ("a.b", "../b", "not a name"),

@@ -58,21 +58,23 @@ class NormedBlock(nn.Sequential):
 
 
 class Gpt(nn.Module):
-    def __init__(self, block=Block):
+    def __init__(self, block=Block, rounds=1):
         super().__init__()
+        self.rounds = rounds
         layers = {"wte": nn.Embedding(40, 8), "h": nn.ModuleList(map(block, range(4)))}
         self.transformer, self.lm_head = nn.ModuleDict(layers), nn.Linear(8, 40, False)
         self.transformer.wte.weight = self.lm_head.weight
 
     def forward(self, ids):
         x = self.transformer.wte(ids)
-        for block in self.transformer.h:
+        for block in [*self.transformer.h] * self.rounds:
             x = block(x)
         return self.lm_head(x)
 
 
 MODELS = {
     "gpt": (lambda _: Gpt(), {"ids": IDS}),
+    "twice": (lambda _: Gpt(rounds=2), {"ids": IDS}),
     "scaled": (lambda _: Gpt(ScaledBlock), {"ids": IDS}),
     "normed": (lambda _: Gpt(NormedBlock), {"ids": IDS}),
     "widening": (lambda _: Gpt(lambda i: NormedBlock(i, 8 << (i > 0))), {"ids": IDS}),
@@ -104,6 +106,7 @@ def build(name):
     ("name", "num_traced", "obstacle"),
     [
         ("gpt", 1, ""),
+        ("twice", 4, ""),
         ("scaled", 4, "4 different functions"),
         ("gemma3", 2, ""),
         ("normed", 1, "updates batch statistics"),
