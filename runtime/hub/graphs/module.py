@@ -29,7 +29,8 @@ class GraphModule(PoolsVariables):
             those tensors start as zeros.
     """
 
-    # With these, `models/blocks.py` leaves the calls of the blocks to the module.
+    # The module calls `apply_blocks` itself, so `models/blocks.py` need not intercept
+    # the calls of its blocks, and only sets `remat`.
     calls_apply_blocks = True
     remat = "none"
 

@@ -186,9 +186,8 @@ def _warn_of_numbers(before: _Attributes, first_reads: dict[Any, Any]) -> None:
         # A layer that caches a tensor, such as a mask, often notes its length beside
         # it.
         sizes = {repr(n) for x in stored if x.layer is layer for n in x.new.shape}
-        if (old is not _UNSET if is_entry else is_read) and repr(new) not in sizes - {
-            "1"
-        }:
+        is_length = repr(new) in sizes - {"1"}
+        if (old is not _UNSET if is_entry else is_read) and not is_length:
             warn_user(
                 f"a call changes `{name}` of `{type(layer).__name__}`, but Python runs "
                 "only while a module is traced, so every step sees the first value: "
@@ -212,10 +211,8 @@ class _Flow(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        name, result = (
-            getattr(function, "__name__", ""),
-            function(*args, **kwargs or {}),
-        )
+        name = getattr(function, "__name__", "")
+        result = function(*args, **kwargs or {})
         read = args[bool(_IGNORES_FIRST.fullmatch(name)) :], kwargs
         operands = _list_tensors(args[:1] if _IGNORES_OTHERS.fullmatch(name) else read)
         if results := _list_tensors(args[0] if name == "__setitem__" else result):

@@ -139,11 +139,9 @@ def _trace(model: Any, function: Any, inputs: list[Input]) -> GraphModel:
     with contextlib.suppress(Exception):
         with torch_blocks.skip_repeats(model, function) as skipping:
             traced = tracing.trace_model(model, skipping, inputs)
-        tensors, blocks = (
-            tracing.describe_tensors(model),
-            torch_blocks.find_blocks(model),
-        )
-        return replace(traced, tensors=tensors, blocks=blocks)
+        # The repeats had no tensors during the trace, so the model is described again.
+        tensors = tracing.describe_tensors(model)
+        return replace(traced, tensors=tensors, blocks=torch_blocks.find_blocks(model))
     return tracing.trace_model(model, function, inputs)
 
 
