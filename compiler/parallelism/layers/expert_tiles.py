@@ -219,13 +219,19 @@ def _visit_batches(
     This suits a GPU. One tile would leave most of its cores idle, and a loop whose
     length depends on the data would wait for the host after each turn.
     """
-    length = max(n for n in range(1, len(owners) + 1)[:most] if len(owners) % n == 0)
+    # A length that divides the tiles spares a last, shorter turn, with code of its own.
+    most = min(most, len(owners))
+    length = next((n for n in range(most, most // 2, -1) if len(owners) % n == 0), most)
+    end = len(owners) // length * length
 
     def take_turn(result: Any, turn: Any) -> Any:
         return visit(result, _Span(turn[0], length, turn[1]), *operands), None
 
-    turns = jnp.arange(0, len(owners), length), owners.reshape(-1, length)
-    return jax.lax.scan(take_turn, result, turns)[0]
+    turns = jnp.arange(0, end, length), owners[:end].reshape(-1, length)
+    result = jax.lax.scan(take_turn, result, turns)[0]
+    if rest := len(owners) - end:
+        result = visit(result, _Span(end, rest, owners[end:]), *operands)
+    return result
 
 
 def _visit_experts(

@@ -127,8 +127,8 @@ def check_capacity(scheme: Scheme) -> Iterator[Finding]:
                 "which an expert has no room, although a pretrained router may count "
                 "on all: evaluations report their share as `dropped`",
                 path,
-                help=f"use `zero` over `{axis.name}`, or `capacity = {enough}`, to "
-                "drop none",
+                help=f"to drop none, use `zero` over `{axis.name}`, or else `capacity "
+                f"= {enough}`, at {enough} times the experts' work and traffic",
                 severity="warning",
             )
 
