@@ -67,6 +67,10 @@ class Policy(Term):
     sums of a `spline` can be combined into a sum over only the rows between certain
     knots, so `rows` also applies to each such range.
 
+    With `crude = true`, the passes of `logistic`, `poisson` and `cox` can reveal how
+    often each value of a numeric column occurs. If a site has at most 20 distinct
+    values, `rows` therefore applies to each of them, alone and with the outcome.
+
     A regression with `missing = mean` drops the rows that lack a categorical value. If
     there are some, but fewer than `rows`, it is refused, like a filter that leaves out
     so few.

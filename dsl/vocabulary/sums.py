@@ -90,9 +90,11 @@ class Describe(Term):
     `quartiles = true` takes 16 passes, holds all rows of a site in memory, and is not
     built yet for a `weight`. Without a policy, each `value` in the table `quartiles` is
     R's `quantile` of the pooled rows. Under a policy, a site first replaces every
-    `rows` neighbouring values by their mean, or by a value that so many rows share. The
-    `value` is then an estimate, and the exact one lies between `at_least` and
-    `at_most`.
+    `rows` neighbouring values by their rounded mean, or by a value that so many rows
+    share. The `value` is then an estimate, and the exact one lies between `at_least`
+    and `at_most`. If all but 1 to `rows - 1` rows of a group have such shared values,
+    the group's sum would reveal the others. The site then leaves that group out of the
+    column's quartiles, which widens their ranges.
     """
 
     by: str | None = _by_arg()

@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary.sums import (
     Components,
     Describe,
     KaplanMeier,
+    Linear,
     Regression,
     get_also,
     get_description,
@@ -53,6 +54,13 @@ MAX_NAMED_CELLS = 4
 # `_mark_number`). To recognize such a column, its distinct values are collected, up to
 # this many.
 MAX_VALUES = 100
+# A crude regression depends on one column x alone. With the slope b, a pass of a
+# Poisson regression sums exp(b x) times 1, x and x^2, which gives three more linear
+# equations for how often each value occurs. Newton's method tries about six slopes
+# before they agree to the digits of fp64, and so yields about this many equations. The
+# other regressions are treated alike. This is an estimate and no proof: a very steep
+# slope, a spline, or a search among whole counts can resolve more values.
+CRUDE_SUMS = 19
 CHUNK_ROWS = 4096
 
 
@@ -67,6 +75,8 @@ class _Side(NamedTuple):
         power: The highest power of a numeric column that is summed, which is 1 or 2.
         transform: The transform of time by which the test of proportional hazards
             weights the events, if their sums are on this side.
+        is_crude: Whether each column has a regression of its own, whose passes give
+            `CRUDE_SUMS` sums of it.
     """
 
     variables: Sequence[Variable]
@@ -74,6 +84,7 @@ class _Side(NamedTuple):
     has_outcome: bool = True
     power: int = 1
     transform: str | None = None
+    is_crude: bool = False
 
 
 def check_cells(
@@ -121,12 +132,18 @@ def check_cells(
     for left, right in _iter_crossed(model, columns):
         if cells := table.list_small_cells(left, right, min_rows):
             rest = len(cells) - MAX_NAMED_CELLS
+            advice = "leave out one of these columns, or its rare level with `where`"
+            if left.is_crude:
+                advice = (
+                    "a crude regression shows how often each of a number's few values "
+                    "occurs, so cut the column into `bands`, only describe it with "
+                    "`unfitted`, do without `crude`"
+                )
             raise DataError(
                 f"site {site}: sums would single out fewer than {min_rows:,} rows, the "
                 f"policy's `rows`, in the cell of {'; '.join(cells[:MAX_NAMED_CELLS])}"
                 + (f"; and {rest:,} more" if rest > 0 else "")
-                + f": leave out one of these columns, or its rare level with `where`, "
-                f"{way_out}"
+                + f": {advice}, {way_out}"
             )
     return withhold
 
@@ -147,6 +164,9 @@ def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Sid
         yield _Side([], has_outcome=False), _Side(side.variables, power=2)
         if transform := getattr(model, "proportionality", None):
             yield side._replace(has_outcome=False), _Side([], transform=transform)
+        # Least squares sums the same powers in every pass, so its crude fits add none.
+        if getattr(model, "crude", False) and not isinstance(model, Linear):
+            yield _Side(side.variables, has_outcome=False, is_crude=True), _Side([])
     for part in (model, *get_also(model)):
         if isinstance(part, Describe | KaplanMeier):
             plain = Design((), columns).variables
@@ -235,9 +255,7 @@ class _SiteTable:
         empty, and so selects all rows.
         """
         crosses = [[], *([each] for each in side.variables), *side.interactions]
-        factors = [
-            [self._mark(x, rows, side.power) for x in cross] for cross in crosses
-        ]
+        factors = [[self._mark(x, rows, side) for x in cross] for cross in crosses]
         factors += [[self._mark_outcome(rows)]] if side.has_outcome else []
         if side.transform:
             [(name, times)] = self._find_event_times(side.transform, rows).items()
@@ -250,7 +268,7 @@ class _SiteTable:
         }
 
     def _mark(
-        self, variable: Variable, rows: StudyRows, power: int
+        self, variable: Variable, rows: StudyRows, side: _Side
     ) -> dict[str, Array]:
         """Returns a named mask for each set of rows that a column's sums reveal.
 
@@ -268,9 +286,10 @@ class _SiteTable:
             f"`{name}` from {low:.15g} to {high:.15g}": (low < x) & (x < high)
             for low, high in variable.supports
         }
-        return (
-            gaps | self._mark_number(name, x, power * len(variable.features)) | ranges
-        )
+        num_sums = side.power * len(variable.features)
+        if side.is_crude:
+            num_sums = CRUDE_SUMS
+        return gaps | self._mark_number(name, x, num_sums) | ranges
 
     def _mark_outcome(self, rows: StudyRows) -> dict[str, Array]:
         """Returns a named mask for each outcome, such as each class of the target.

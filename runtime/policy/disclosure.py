@@ -36,6 +36,7 @@ from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.summaries import shares_class_counts
+from diamond.runtime.policy.cells import CRUDE_SUMS
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
 from diamond.runtime.tables.scans import ColumnLayout, list_extras, list_measured
 from diamond.runtime.training.session import Session
@@ -151,12 +152,13 @@ def _describe_further_sums(scheme: Scheme) -> list[str]:
     if term.quartiles:
         lines.append(
             "among these sums, counts that reveal the values near each quartile, as "
-            "means of at least a policy's `rows` neighbouring values"
+            "rounded means of at least a policy's `rows` neighbouring values"
         )
     if getattr(scheme.model, "crude", False):
         lines.append(
             "among these sums, those of a crude regression on each column alone, which "
-            "can show how many rows have each value of a number with few values"
+            "can show how many rows have each value of a number; a policy's `rows` "
+            f"applies to these counts if it has at most {CRUDE_SUMS + 1} values"
         )
     if getattr(scheme.model, "proportionality", None):
         lines.append(

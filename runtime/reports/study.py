@@ -189,8 +189,9 @@ def _describe_quartile_ranges(records: Records) -> Section:
                 ranges = (_format_range(x["at_least"], x["at_most"]) for x in rows)
                 table.append([format_cell(name), group, *ranges])
     note = (
-        "Under a policy, sites pool neighbouring values. The medians and quartiles "
-        "marked * are therefore estimates, and the exact ones lie in these ranges."
+        "Under a policy, sites pool neighbouring values, and withhold any that pooling "
+        "would not hide. The medians and quartiles marked * are therefore estimates, "
+        "and the exact ones lie in these ranges."
     )
     return Section("Ranges of the quartiles", table, [note])
 

@@ -12,6 +12,12 @@ one value. The pools are the same in every pass, so each count, and each differe
 two counts, covers whole pools. A count is then off by less than one pool at each site.
 The search allows for that *slack* with ranks that lie further out, and so finds a range
 that holds the exact quantile.
+
+`describe` also sends the exact sum of each group, from which the pools can be
+subtracted. The remainder must not rest on a few rows either. A value is *rare* if fewer
+rows share it than the policy demands. The pools are valued so that every rare value
+adds to the remainder. If a group has too few rows with rare values for that to hide
+them, the site leaves the group out of the search, and all its rows count as slack.
 """
 
 from dataclasses import dataclass
@@ -50,7 +56,7 @@ def quartiles(columns: Columns, groups: Groups) -> Sums:
         max_passes=NUM_PASSES,
         # Pools are formed from all rows of a site.
         needs_whole_site=lambda params: True,
-        tabulate_more=lambda params: {"quartiles": model.tabulate(params)},
+        tabulate_more=model.tabulate_more,
     )
 
 
@@ -139,6 +145,18 @@ class _Search:
             ]
         return table
 
+    def tabulate_more(self, params: Arrays) -> dict[str, Records]:
+        is_withheld = ((params["rows"] == 0) & (params["slack"] > 0)).any(0)
+        notes = [
+            {
+                "note": f"A group has no quartiles of `{self.names[i]}`, since the "
+                "sites withheld its values. They would single out fewer rows than a "
+                "policy allows."
+            }
+            for i in np.flatnonzero(is_withheld)
+        ]
+        return {"quartiles": self.tabulate(params), "notes": notes}
+
 
 def _find_places(rows: Array) -> Array:
     """Returns the rank of each quantile, which may lie between two whole ranks."""
@@ -148,27 +166,37 @@ def _find_places(rows: Array) -> Array:
 def _pool(values: Array, min_rows: int) -> tuple[Array, int]:
     """Sorts the values, and gives those of each pool one value within the pool's range.
 
-    The second result bounds how much that changes the count below any threshold.
+    The second result bounds how much that changes the count below any threshold. No
+    values are returned if their sum minus the pools would single out a few rows.
 
     Example:
-        >>> _pool(np.array([0, 0, 0, 0, 0, 7, 8, 9, 13.0]), 3)
+        >>> _pool(np.array([0, 0, 0, 0, 0, 7, 8, 9, 14.0]), 3)
         (array([ 0.,  0.,  0.,  0.,  0.,  0., 10., 10., 10.]), 2)
+        >>> _pool(np.array([0, 0, 0, 0, 0, 7.0]), 3)
+        (array([], dtype=float64), 6)
     """
     values, count = np.sort(values), len(values)
     check_total(count, min_rows, "values of a column in a group", "merge groups")
     if min_rows == 1 or not count:
         return values, 0
+    copies = np.searchsorted(values, values, "right") - np.searchsorted(values, values)
+    is_rare = copies < min_rows
+    if 0 < is_rare.sum() < min_rows:
+        return values[:0], count
     starts = np.arange(count // min_rows) * count // (count // min_rows)
     sizes = np.diff(starts, append=count)
-    least, middle, most = (values[starts + i] for i in (0, sizes // 2, sizes - 1))
-    pooled = (np.add.reduceat(values, starts) / sizes).clip(least, most)
+    first, middle, last = (starts + i for i in (0, sizes // 2, sizes - 1))
+    least, most = values[first], values[last]
+    # An exact mean would cancel its pool's rows from the group's sum, and might leave
+    # only a single row of another pool. So each mean is rounded to a multiple of a
+    # power of two, which lies between a quarter and a half of the pool's range.
+    unit = np.ldexp(0.25, np.frexp(most - least)[1])
+    multiples = (np.add.reduceat(values, starts) / sizes / unit).round()
+    pooled = unit * multiples.clip(np.ceil(least / unit), np.floor(most / unit))
     # The mean of four zeros and one other value would reveal that value. So a pool that
     # has a value which enough rows share takes that value instead of its mean.
-    for value in (least, most, middle):
-        copies = np.searchsorted(values, value, "right") - np.searchsorted(
-            values, value
-        )
-        pooled = np.where(copies >= min_rows, value, pooled)
+    for index in (first, last, middle):
+        pooled = np.where(is_rare[index], pooled, values[index])
     return np.repeat(pooled, sizes), int(sizes.max()) - 1
 
 

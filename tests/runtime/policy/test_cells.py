@@ -187,3 +187,45 @@ def test_a_trend_in_time_cannot_rest_on_few_events(tmp_path, transform, usual):
     model = f"cox {{ proportionality = {transform} }}"
     with pytest.raises(DataError, match=rf"cell of `{transform}\(y\) of an event`"):
         open_columns(tmp_path, model, settings, **columns)
+
+
+def open_scores(folder, model, counts, settings=""):
+    """Opens two sites at which the scores 0, 1, 2 and so on have these counts."""
+    scores = [score for score, count in enumerate(counts) for _ in range(count)]
+    rows = range(len(scores))
+    columns = {"arm": ["ab"[i // 2 % 2] for i in rows], "age": rows, "score": scores}
+    columns["y"] = [i % 2 if "logistic" in model else 1 + i for i in rows]
+    if "cox" in model:
+        columns["died"], settings = [i % 2 for i in rows], f"event = died; {settings}"
+    return open_columns(folder, model, f"categories = [arm]; {settings}", **columns)
+
+
+@pytest.mark.parametrize("kind", ["poisson", "logistic", "cox"])
+def test_a_crude_fit_counts_each_value_of_a_score(tmp_path, kind):
+    counts = [40, 50, 30, 20, 12, 1]
+    with pytest.raises(
+        DataError, match=r"of `score=5`: .*`bands`.*`unfitted`.*`crude`"
+    ):
+        open_scores(tmp_path, f"{kind} {{ crude = true }}", counts)
+    for settings in (
+        "",
+        "crude = true; terms = [bands(column = score, edges = [2])]",
+        "crude = true; also = [describe(unfitted = [score])]",
+    ):
+        assert open_scores(tmp_path, f"{kind} {{ {settings} }}", counts).method.passes
+
+
+def test_only_the_cells_of_a_crude_fit_must_be_large(tmp_path):
+    # The five rows of the last score are spread over both arms and both outcomes.
+    for model, last in (("poisson", 5), ("linear", 1)):
+        study = f"{model} {{ crude = true }}", [20] * 5 + [last]
+        assert open_scores(tmp_path, *study).method.passes
+    with pytest.raises(DataError, match="`score=5` with `y=0`"):
+        open_scores(tmp_path, "logistic { crude = true }", [20] * 5 + [5])
+
+
+def test_a_crude_fit_may_have_a_column_of_many_values(tmp_path):
+    model = "poisson { crude = true; terms = [log(column = score, plus = 1)] }"
+    with pytest.raises(DataError, match=r"`log\(score\+1\)=2.99"):
+        open_scores(tmp_path, model, [5] * 19 + [1])
+    assert open_scores(tmp_path, model, [5] * 20 + [1]).method.passes

@@ -7,7 +7,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError
-from diamond.runtime.reports.study import _describe_cohort
+from diamond.runtime.reports.study import _describe_cohort, _describe_quartile_ranges
 from tests.helpers import papers
 from tests.helpers.cohorts import Tables
 from tests.helpers.islands import fp64 as fp64
@@ -77,6 +77,19 @@ def test_enough_gaps_are_counted_exactly(tmp_path):
     tables, _ = fit(open_passes(tmp_path, make_gaps(range(40), 5)))
     assert count_gaps(tables, "(missing)") == [10, 10, 0]
     assert "withh" not in str(tables)
+
+
+def test_a_group_whose_quartiles_are_withheld_still_has_its_table(tmp_path):
+    z = np.c_[[1] * 5 + [2] * 5 + [3] * 9 + [97], range(20)].ravel().tolist()
+    tables, _ = fit(open_passes(tmp_path, z))
+    assert {x["group"] for x in tables["quartiles"] if x["column"] == "z"} == {
+        None,
+        "b",
+    }
+    assert "no quartiles of `z`" in str(tables["notes"])
+    cohort = _describe_cohort(tables["description"], tables["quartiles"])
+    assert "z, median (quartiles)" in str(cohort)
+    assert "withhold" in str(_describe_quartile_ranges(tables["quartiles"]))
 
 
 def test_a_category_gives_up_rows_of_a_common_level(tmp_path):

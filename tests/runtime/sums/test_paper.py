@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary import (
     Powers,
 )
 from diamond.runtime.federation.site.audit import summarize_audit
+from diamond.runtime.sums.models.quartiles import _pool
 from diamond.runtime.tasks.sums_contract import Columns
 from diamond.runtime.training.engine import FitError
 from tests.helpers.islands import fp64 as fp64
@@ -228,6 +229,43 @@ def test_a_search_under_a_policy_shows_no_few_rows():
         x[key] for x in read_table(fit, "quartiles") for key in ("at_least", "at_most")
     ]
     assert len({*found}) > 2 and not {*found} & {*values}
+
+
+def search(*sites):
+    """Returns the fit of the quartiles of these sites' values, under `rows = 5`."""
+    values = np.concatenate(sites) * 1.0
+    site = np.repeat(np.arange(len(sites)), [*map(len, sites)])
+    term = Describe(quartiles=True)
+    return fit_study(term, values[:, None], values, site=site, min_rows=5)
+
+
+def test_a_site_withholds_the_pools_that_would_leave_one_row_of_its_sum():
+    values = [1] * 5 + [2] * 5 + [3] * 9 + [97]
+    fit, x = search(values), np.array(values, float)
+    rows = make_rows(x[:, None], x, np.ones(20), 5)
+    for params in fit.history[:-1]:
+        assert not fit.model.statistics(params, rows)["quartiles_rows_below"].any()
+    assert "no quartiles of `x0`" in read_table(fit, "notes")
+    others = np.arange(200) / 7
+    exact = np.quantile(np.r_[values, others], [0.25, 0.5, 0.75])
+    records = read_table(search(values, others), "quartiles")[:3]
+    assert (select(records, "at_least") <= exact).all()
+    assert (exact <= select(records, "at_most")).all()
+
+
+def test_the_sum_minus_the_pools_rests_on_all_rare_values():
+    def subtract(values):
+        return round(sum(values) - _pool(np.array(values), 5)[0].sum(), 9)
+
+    common = [20] * 5 + [30] * 9 + [97]
+    assert subtract([1, 2, 4, 7, 12.0, *common]) != subtract(
+        [1, 2, 4, 8, 12.0, *common]
+    )
+
+
+def test_values_that_enough_rows_share_keep_their_quartiles():
+    records = read_table(search([0] * 42 + [1] * 31 + [2] * 44), "quartiles")[:3]
+    assert select(records, "at_least") == select(records, "at_most") == [0, 1, 2]
 
 
 def test_a_column_with_gaps_is_described_by_its_other_rows():
