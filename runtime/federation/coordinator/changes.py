@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.federation.record import Record
 from diamond.runtime.tables.scans import to_scan
 from diamond.runtime.tables.sites import comparison
+from diamond.runtime.tables.sites.meanings import have_other_event_codes
 from diamond.runtime.tables.wildcards import select_columns
 
 ADDED, CHANGED = "was added", "has changed its data or its folder"
@@ -46,7 +47,8 @@ def review_table(
         ValueError: If the table's target has a class that the run began without. It is
             also raised if a column seems to have another unit, or other codes for its
             categories, than in every table seen so far, unless the scheme's setting
-            `may_differ` names that column.
+            `may_differ` names that column. For new codes of the event, a conflict with
+            one other site is enough.
     """
     known = {int(other): each for other, each in record.scans.items() if each}
     num_stored_parts = len(known.get(site, scan))
@@ -56,7 +58,7 @@ def review_table(
     columns = comparison.tabulate(known | {-1: scan})
     accepted = select_columns(config.may_differ, columns)
     for name, by_site in columns.items():
-        conflict = comparison.make_judge(by_site)
+        conflict = comparison.make_judge(by_site, is_event=name == config.event)
         own = by_site.pop(-1, comparison.Column())
         told = {other: x for other, x in by_site.items() if x.labels or x.scale}
         if not told:
@@ -65,6 +67,11 @@ def review_table(
         subject = "before" if other == site else f"site {other}"
         phrase = f"has `{name}` as {own}, but {subject} as {told[other]}"
         fits = not all(conflict(own, x) for x in told.values())
+        # New codes of the event must suit every other site, since one site with many
+        # codes would otherwise excuse any of them.
+        if name == config.event and (other != site or own.labels != told[site].labels):
+            others = (x.labels for each, x in told.items() if each != site)
+            fits &= not any(have_other_event_codes(own.labels, x) for x in others)
         # An earlier release compared no column if it stored fewer than four parts of a
         # scan, and only the inputs and the target if it stored four. The model may have
         # been trained on a conflict in any other column all along, so such a conflict

@@ -234,7 +234,8 @@ def _seek_values(
     if setting == "event_class" and found and len(others) > 1:
         message = (
             f"{len(others):,} values of `{name}` count as censored, such as "
-            f"{join_words(others[:5], 'and')}: list any gap in `missing_values`"
+            f"{join_words(others[:5], 'and')}: if one means unknown, list it in "
+            "`missing_values`"
         )
         log(as_doubt("censored", name, message))
     for value in wanted:

@@ -137,7 +137,11 @@ def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
         codes = _read_finite(block, name)
         if not values:
             is_other = (codes != 0) & (codes != 1)
-            advice = "say which value is the event, with `event_class`"
+            advice = (
+                "say which value is the event, with `event_class`, or, if only one "
+                "site has these codes, translate them there with `codes` in a "
+                "`--site-data` file"
+            )
             _refuse_rows(block, name, is_other, "expected 0 or 1", advice)
         return np.isin(codes, values or 1)
     column = read_strings(read_complete(block, name))

@@ -162,9 +162,14 @@ def compare_sites(
     columns = tabulate(dict(sorted(scans.items())))
     patterns = getattr(config, "may_differ", ())
     accepted = select_columns(patterns, columns)
-    differences = [x for name in columns for x in _compare(name, columns[name])]
-    if isinstance(config, Table) and config.event in columns:
-        differences += _find_uncensored(config, columns[config.event])
+    event = getattr(config, "event", None)
+    differences = [
+        difference
+        for name, by_site in columns.items()
+        for difference in _compare(name, by_site, is_event=name == event)
+    ]
+    if event in columns:
+        differences += _find_uncensored(config, columns[event])
     unusual = {each.column for each in differences}
     shown = sorted(columns, key=lambda name: name not in unusual)[:MAX_LINES]
     lines = ["the sites' tables:"]
@@ -232,12 +237,16 @@ def list_doubts(config: Table, fingerprint: Fingerprint) -> list[str]:
     return lines
 
 
-def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool]:
+def make_judge(
+    by_site: Mapping[int, Column], *, is_event: bool
+) -> Callable[[Column, Column], bool]:
     """Returns a test of whether two sites mean different things by a column.
 
     The test needs the column at all sites, since two sites with different labels are
     not in conflict if a third site has labels of both. All three then probably use one
-    coding, and each has only some of its values.
+    coding, and each has only some of its values. That excuse does not hold for the
+    numbers of a survival study's event, which `is_event` marks. A binary target needs
+    no such exception, since it cannot have the three classes that the excuse takes.
     """
     label_sets = {column.labels for column in by_site.values()}
 
@@ -245,6 +254,8 @@ def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool
         # One value label stands on different numbers, as with 0 = dead and 1 = dead.
         numbers = {label: code for code, label in b.codes.items()}
         if any(numbers.get(label, code) != code for code, label in a.codes.items()):
+            return True
+        if is_event and meanings.have_other_event_codes(a.labels, b.labels):
             return True
         if a.scale and b.scale:
             return meanings.have_other_units(a.scale, b.scale)
@@ -259,11 +270,13 @@ def make_judge(by_site: Mapping[int, Column]) -> Callable[[Column, Column], bool
 def _find_uncensored(
     config: Table, by_site: Mapping[int, Column]
 ) -> Iterator[Difference]:
-    """Yields a difference for each site that tells only the event's own values.
+    """Yields a difference for each site that seems to lack a code for censored rows.
 
     A site withholds a rare value of the event's column, and then also its number of
     events. If it writes 1 for alive and 2 for its few deaths, the others thus learn
-    only of a 1, which conflicts with nothing.
+    only of a 1, which conflicts with nothing. Nor do its 1 and 2 conflict with the 0, 1
+    and 2 of a registry that has two causes of death. Such a site may truly have no
+    censored rows, so these differences are not grave.
     """
     values = list_event_values(config) or (1,)
     events = [fold_name(x) if isinstance(x, str) else x for x in values]
@@ -278,11 +291,21 @@ def _find_uncensored(
     for site in has_censored if any(has_censored.values()) else ():
         if not has_censored[site]:
             yield Difference(site, str(config.event), phrase)
+    label_sets = [column.labels for column in by_site.values()]
+    for site in filter(has_censored.get, by_site):
+        own = by_site[site].labels
+        if any(meanings.have_other_event_codes(own, other) for other in label_sets):
+            continue  # That conflict is reported already.
+        if "1" in own and any("0" in other - own for other in label_sets):
+            phrase = f"has no 0 in `{config.event}`, unlike others: check its codes"
+            yield Difference(site, str(config.event), phrase)
 
 
-def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
+def _compare(
+    name: str, by_site: Mapping[int, Column], *, is_event: bool
+) -> Iterator[Difference]:
     """Yields a difference for each site at which a column departs from the others."""
-    conflict = make_judge(by_site)
+    conflict = make_judge(by_site, is_event=is_event)
     rivals = {
         site: [other for other in by_site if conflict(own, by_site[other])]
         for site, own in by_site.items()

@@ -57,6 +57,21 @@ def have_other_codes(a: Labels, b: Labels, elsewhere: Labels) -> bool:
     return is_apart and not a & b and len(a) == len(b) <= MAX_TRANSLATED
 
 
+def have_other_event_codes(a: Labels, b: Labels) -> bool:
+    """Returns whether two sites seem to number censoring and the event differently.
+
+    Most registries write 0 for a censored row and 1 for the event, but some write 1 and
+    2. Either kind may have further codes, such as 9 for unknown. Unlike in
+    `have_other_codes`, a third site with the codes of both proves nothing here. Nearly
+    every site has censored rows, so sites with one coding all have the code for them.
+    """
+    first, second = {*map(_normalize, a)}, {*map(_normalize, b)}
+    if first in BINARY_CODES and second in BINARY_CODES:
+        return first != second
+    lowest = [codes & {0, 1, 2} for codes in (first, second)]
+    return {0, 1} in lowest and {1, 2} in lowest
+
+
 def have_other_units(a: Scale, b: Scale) -> bool:
     """Returns whether one scale seems to be the other in another unit."""
     (low, narrow), (high, wide) = sorted((a, b), key=lambda x: math.hypot(*x))

@@ -107,6 +107,51 @@ def test_the_labels_of_codes_are_compared(tables, in_process, labels, grave, mil
     assert compare(tables, tables.open(STUDY, "cox { }")) == [grave, mild]
 
 
+def scan_registries(tables, codes):
+    """Returns the scans of sites whose events have these values, each a digit."""
+    events = ({"e": np.resize([*map(int, own)], 60)} for own in codes)
+    opened = (open_sites(tables, own, {}, "event_class = 1") for own in events)
+    return json.loads(json.dumps([data.fingerprint.scans[0] for data in opened]))
+
+
+@pytest.mark.parametrize(
+    ("codes", "stopped", "doubted"),
+    [
+        (["01", "12", "0123"], [1], []),
+        (["01", "123", "0123"], [1], []),
+        (["019", "129"], [1], []),
+        (["012", "12"], [], [1]),  # Site 1 may have followed everyone to the end.
+        (["01", "012", "013", "0123"], [], []),
+        (["01", "0", "02", "012"], [], []),
+        (["12", "12", "123"], [], []),
+    ],
+)
+def test_a_site_with_more_codes_hides_no_conflict(tables, codes, stopped, doubted):
+    scans = dict(enumerate(scan_registries(tables, codes)))
+    grave, mild = compare_sites(scans, tables.scheme.data, print)
+    assert [each.site for each in grave] == stopped
+    lacking = {each.site for each in mild if "has no 0 in `e`" in each.phrase}
+    assert sorted(lacking - {*stopped}) == doubted
+
+
+def test_a_site_with_more_codes_lets_no_late_site_in(tables):
+    usual, wide, shifted = scan_registries(tables, ["01", "0123", "12"])
+    record = Record()
+    record.scans = {"0": usual, "1": wide, "2": usual}
+
+    def review(new):
+        return [*review_table(tables.scheme.data, [usual, wide, usual], record, 2, new)]
+
+    assert review(wide) == []
+    with pytest.raises(ValueError, match="`e` as 1, 2, but before as 0, 1"):
+        review(shifted)
+
+
+def test_a_site_is_told_how_to_recode_its_own_event(tables):
+    with pytest.raises(DataError, match=r"`event_class`.*`codes` in a `--site-data`"):
+        open_sites(tables, {}, {"e": E + 1})
+
+
 def test_other_codes_are_noticed_at_a_site_with_few_deaths(tables):
     # The code 2 and the number of events are both withheld, so only the 1 is told.
     data = open_sites(tables, {}, {"e": [2] * 3 + [1] * 57}, "event_class = 1", rows=5)
