@@ -29,7 +29,8 @@ from diamond.runtime.failures import InvalidSchemeError
     required=True,
     metavar="HOST:PORT",
     help="Address of the one port that the sites connect to; 0.0.0.0 as HOST means all "
-    "of this machine's addresses.",
+    "of this machine's addresses. 0 as PORT means the run's earlier port, or else any "
+    "free one.",
 )
 @options.out
 @click.option(

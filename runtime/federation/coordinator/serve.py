@@ -37,8 +37,11 @@ from diamond.runtime.federation.coordinator.serving import (
     choose_serving,
     recall_hosts,
 )
-from diamond.runtime.federation.network.addresses import parse_address
-from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.addresses import (
+    parse_address,
+    resolve_listen_address,
+)
+from diamond.runtime.federation.network.authority import Authority, NotServedError
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.record import CHANGE, Record, read_record
 from diamond.runtime.federation.results import decode_result, encode_result
@@ -49,6 +52,7 @@ from diamond.runtime.federation.study import (
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
@@ -66,7 +70,7 @@ class ServeOptions:
     Attributes:
         root: Directory of the scheme, for its pretrained weights.
         run_dir: Directory for keys, logs and the final model.
-        listen: `HOST:PORT` to listen on.
+        listen: `HOST:PORT` to listen on. Port 0 is the run's earlier one, or any.
         num_hosts: The number of sites, which says whether each replica of a pipeline
             or each of their stages is one. By default, it is that of the run so far,
             and at first the size of the outermost axis.
@@ -144,8 +148,9 @@ def _serve(
     with contextlib.ExitStack() as stack:
         run = options.run or stack.enter_context(open_run(options.run_dir, scheme.name))
         record, study = _open_record(serving, text, run, options, progress)
+        listen = _recall_port(options.listen, run.path, progress)
         authority = Authority.create(
-            run.path, name=scheme.name, num_sites=num_sites, address=options.listen
+            run.path, name=scheme.name, num_sites=num_sites, address=listen
         )
         record.write(run.path)
         mark_masked(run.path, is_masked(scheme))
@@ -165,7 +170,7 @@ def _serve(
         reception.hub = stack.enter_context(
             Hub(
                 authority,
-                options.listen,
+                listen,
                 check=roster.check,
                 timeout=options.timeout,
                 note=progress.note,
@@ -177,7 +182,7 @@ def _serve(
             advice = f"{min_sites} of them resume after a minute's wait for the others"
             if min_sites == num_sites:
                 advice = "they resume once all are back"
-        address = parse_address(options.listen)._replace(port=reception.hub.port)
+        address = parse_address(listen)._replace(port=reception.hub.port)
         progress.note(f"listening on {address} for {num_sites} sites; {advice}")
         if not record.saved and (roles := serving.describe_roles()):
             progress.note(roles)
@@ -198,6 +203,30 @@ def _serve(
         handover = serving.open_handover(study, reception, run)
         handover.run(lambda: bool(signals), options.patience)
     return study, decode_result(record.result, run)
+
+
+def _recall_port(listen: str, run_dir: Path, progress: Progress) -> str:
+    """Returns `listen` with the run's earlier port in place of 0, if that is free.
+
+    The sites' invitations have that port, so they would never reach another one.
+    """
+    address = parse_address(listen)
+    try:
+        earlier = address._replace(port=address.port or Authority.open(run_dir).port)
+    except NotServedError:
+        return listen
+    if earlier != address:
+        try:
+            resolve_listen_address(earlier)
+        except SetupError:
+            message = (
+                f"this run had port {earlier.port}, which is not free now, and the "
+                "sites invited so far still dial it: free it and serve with "
+                f"`--listen {earlier}`, or invite them again"
+            )
+            progress.note(as_warning(message))
+            return listen
+    return str(earlier)
 
 
 def _open_record(

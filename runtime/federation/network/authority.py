@@ -150,6 +150,11 @@ class Authority:
         """How many sites the scheme has."""
         return self._read().num_sites
 
+    @property
+    def port(self) -> int:
+        """The port on which the run was last served, or 0 if it has had none."""
+        return parse_address(self._read().address).port
+
     def label(self, site: int) -> str:
         """Returns a site's number with its name."""
         return label_sites(self._folder.parent, site)
