@@ -5,6 +5,8 @@ can therefore be mailed, or opened on a machine that holds confidential data.
 """
 
 import base64
+import html
+import re
 import tempfile
 import warnings
 from importlib import resources
@@ -28,9 +30,16 @@ def write_page(report: Report, path: Path) -> None:
     check_replaceable(path, "report", lambda _: MARK in path.read_bytes())
     source = resources.files(__package__).joinpath("page.html").read_text("utf-8")
     template = jinja2.Template(source, autoescape=True, trim_blocks=True)
-    page = template.render(report=report, encode_picture=_encode_picture)
+    page = template.render(
+        report=report, encode_picture=_encode_picture, mark_up=_mark_up
+    )
     with wrap_os_errors(f"{path} cannot be written"):
         path.write_text(page, "utf-8", "backslashreplace")
+
+
+def _mark_up(prose: str) -> str:
+    """Returns plain text as HTML, with each name between backticks set as code."""
+    return re.sub("`([^`\n]+)`", r"<code>\1</code>", html.escape(prose))
 
 
 def _encode_picture(section: Section) -> str:

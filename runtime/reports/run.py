@@ -11,8 +11,9 @@ whole file.
 """
 
 import contextlib
+import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,9 +45,9 @@ from diamond.runtime.storage.sites import label_sites, read_site_names
 from diamond.runtime.training.metrics import NOISE, Record, is_number, iter_records
 
 _NOISY = (
-    f"Each site has added noise to these metrics. A column that ends in `{NOISE}` has "
-    "the standard deviation of that noise, and not the error from the choice of "
-    "held-out examples. Each example's loss is cut at the scheme's `max_loss`."
+    "Each site has added noise to these metrics. The noise SD is the standard "
+    "deviation of that noise, and not the error from the choice of held-out examples. "
+    "Each example's loss is cut at the scheme's `max_loss`."
 )
 _NO_METRICS = (
     "No site has sent held-out metrics. A site whose policy has an `epsilon` sends "
@@ -68,6 +69,7 @@ def report_run(run_dir: Path) -> Report:
     # the libraries' versions come from `served`, the record that `diamondc serve` keeps
     # of the run.
     meta = {"scheme": served.scheme, **served.meta}
+    label = partial(label_sites, run_dir)
     try:
         warnings += read_doubts(run_dir, served.doubts)
         if steps:
@@ -75,9 +77,9 @@ def report_run(run_dir: Path) -> Report:
         if has_table(run_dir):
             findings = read_findings(read_run(run_dir))
             warnings += [x for x in findings.warnings if x not in warnings]
-            sections += describe_findings(findings)
+            sections += describe_findings(findings, label)
         elif flow := read_flow(run_dir):
-            sections.append(describe_flow(flow, read_gaps(run_dir)))
+            sections.append(describe_flow(flow, read_gaps(run_dir), label))
     except Failure as error:
         warnings.append(f"The model's results are missing: {error}")
     if type(start := meta.get(BRANCHED_AT)) is int:
@@ -103,7 +105,8 @@ def report_run(run_dir: Path) -> Report:
 def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
     """Yields the sections with the scheme's text and the versions of the libraries."""
     text = meta.get("scheme", "")
-    yield Section("Scheme", notes=[] if text else ["None is stored yet."], text=text)
+    notes = [] if text else ["None is stored yet."]
+    yield Section("Scheme", notes=notes, text=text, is_code=True)
     if versions := meta.get("versions"):
         listing = ", ".join(map(" ".join, versions.items()))
         yield Section("Versions that ran", notes=[listing])
@@ -174,11 +177,27 @@ def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
         sites = _read_last(run_dir, "evaluation").get("sites", [])
         parts = {f"site {label_sites(run_dir, i)}": x for i, x in enumerate(sites)}
         parts = {"all": status.evaluation} | parts
-        table = format_records([{"": name} | x for name, x in parts.items()])
+        table = format_records(
+            [{"": name} | join_noise(x) for name, x in parts.items()]
+        )
         metric = next((name for name in status.evaluation if name != "loss"), "")
         title = f"Held-out metrics at step {status.evaluated_step:,}"
         notes = [_NOISY] * any(name.endswith(NOISE) for name in status.evaluation)
         yield Section(title, table, notes, draw=partial(plot, metric))
+
+
+def join_noise(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the metrics, each noisy one as a text with the size of its noise.
+
+    Both numbers have three decimals, or more if the noise would otherwise show as 0.
+    """
+    cells = {name: x for name, x in metrics.items() if not name.endswith(NOISE)}
+    for name, value in cells.items():
+        noise = metrics.get(name + NOISE, 0)
+        if is_number(value) and is_number(noise) and 0 < noise < math.inf:
+            decimals = max(3, -math.floor(math.log10(noise)))
+            cells[name] = f"{value:z.{decimals}f} (noise SD {noise:.{decimals}f})"
+    return cells
 
 
 def _describe_bytes(

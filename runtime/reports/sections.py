@@ -27,6 +27,8 @@ class Section(NamedTuple):
         text: Preformatted text, whose lines and spaces are kept.
         draw: A function that saves the section's picture under a path. It writes no
             file if there is nothing to show.
+        is_code: Whether `text` is source code. Otherwise it is prose, in which, as in
+            the notes, backticks quote a name.
     """
 
     title: str
@@ -34,6 +36,7 @@ class Section(NamedTuple):
     notes: Sequence[str] = ()
     text: str = ""
     draw: Callable[[Path], object] | None = None
+    is_code: bool = False
 
 
 class Report(NamedTuple):

@@ -7,7 +7,7 @@ A model's *main table* holds its chief result, such as a regression's coefficien
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
 from functools import partial
 from typing import Any
@@ -34,6 +34,11 @@ REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
 }
+# These are the statistics of tests, of which a reader needs only a few digits.
+TEST_STATISTICS = "chi_squared", "F", "likelihood_ratio"
+# This heads the bounds of an inexact median. Readers would take the word "range" for
+# the minimum and the maximum of the times.
+BOUNDS = "exact median lies in"
 SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 TITLES = {
     "medians": "Median survival",
@@ -44,18 +49,21 @@ TITLES = {
 }
 
 
-def describe_findings(findings: Findings) -> Iterator[Section]:
+def describe_findings(
+    findings: Findings, label: Callable[[int], str] = str
+) -> Iterator[Section]:
     """Yields the sections in the order of a paper.
 
     The counts of included and excluded rows come first, then the descriptive statistics
     of the *cohort* (the subjects whose rows were used), the main result, and any
     further tables. The covariance matrix is left out, since it is meant for programs.
+    `label` formats a site's index, and may add the site's name.
     """
     tables = {name: [*map(_name_group, x)] for name, x in findings.tables.items()}
     main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
     is_repeated = main in tables.values()
     if flow := tables.pop("flow", []):
-        yield describe_flow(flow, tables.pop("gaps", []))
+        yield describe_flow(flow, tables.pop("gaps", []), label)
     if description := tables.pop("description", []):
         yield _describe_cohort(description, quartiles := tables.pop("quartiles", []))
         if not all(map(_is_exact, quartiles)):
@@ -80,18 +88,27 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
 def _spell_statistic(record: dict[str, Any]) -> dict[str, Any]:
     """Formats a row of fit statistics for print, such as `aic` as `AIC`.
 
-    The test of a term gets a rounded p-value. Any other row is returned unchanged.
+    The test of a term gets a rounded statistic and p-value. Any other row is returned
+    unchanged.
     """
     if {"term", "p_value"} <= record.keys():
-        cells = {key: x for key, x in record.items() if key != "p_value"}
+        cells = {k: _round_statistic(k, x) for k, x in record.items() if k != "p_value"}
         return cells | {"p": _format_p_value(record["p_value"])}
     if record.keys() != {"statistic", "value"}:
         return record
-    name, value = record["statistic"], record["value"]
+    name = record["statistic"]
+    value = _round_statistic(name, record["value"])
     return {
         "statistic": " ".join(SPELLINGS.get(word, word) for word in name.split("_")),
         "value": _format_p_value(value) if name.endswith("p_value") else value,
     }
+
+
+def _round_statistic(name: str, value: Any) -> Any:
+    """Rounds a test's statistic to four digits, or to a whole number if it has more."""
+    if name not in TEST_STATISTICS or value is None:
+        return value
+    return round(value, 0) if value >= 1000 else float(f"{value:.4g}")
 
 
 def _group(records: Records, key: str) -> dict[Any, Records]:
@@ -113,23 +130,26 @@ def _name_group(record: dict[str, Any]) -> dict[str, Any]:
     return {k: x for k, x in record.items() if k != "by"} | {"group": format_cell(name)}
 
 
-def describe_flow(flow: Records, gaps: Records) -> Section:
+def describe_flow(flow: Records, gaps: Records, label: Callable[[int], str]) -> Section:
     """Returns the section on how many rows each site read, excluded and used.
 
     A *site* is one holder of data, which may withhold a count that is small enough to
     point to individuals. A total over the sites is shown only if every site's count is
-    known. `gaps` names the columns in which each site's incomplete rows lack a value.
+    known. `gaps` names the columns in which each site's incomplete rows lack a value,
+    and `label` formats a site's index.
     """
     counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
     totals = {key: None if None in x else sum(x) for key, x in counts.items()}
-    flow = [row | {"site": "none"} if row["site"] is None else row for row in flow]
+    flow = [
+        x | {"site": "none" if x["site"] is None else label(x["site"])} for x in flow
+    ]
     table = format_records([*flow, {"site": "all", **totals}] if flow[1:] else flow)
     is_partial = any(UNKNOWN in row for row in table) or None in counts["read"]
     note = "Counts that are not shown were withheld, or are not known here."
     notes = [note] * is_partial
     for site, rows in _group(gaps, "site").items():
         names = join_words(format_cell(row["column"]) for row in rows)
-        subject = "The" if site is None else f"At site {site}, the"
+        subject = "The" if site is None else f"At site {format_cell(label(site))}, the"
         notes.append(f"{subject} incomplete rows lack {names}.")
     return Section("Flow of rows", table, notes)
 
@@ -191,9 +211,9 @@ def _describe_quartile_ranges(records: Records) -> Section:
     note = (
         "Under a policy, sites pool neighbouring values, and withhold any that pooling "
         "would not hide. The medians and quartiles marked * are therefore estimates, "
-        "and the exact ones lie in these ranges."
+        "and the exact ones lie in these bounds."
     )
-    return Section("Ranges of the quartiles", table, [note])
+    return Section("Bounds of the exact quartiles", table, [note])
 
 
 def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list[str]:
@@ -247,7 +267,7 @@ def _format_range(least: float | None, most: float | None) -> str:
 
 
 def _describe_medians(title: str, records: Records) -> Section:
-    """Returns each group's median survival or follow-up, and its range if inexact."""
+    """Returns each group's median survival or follow-up, with bounds if inexact."""
     lines = []
     for row in records:
         bounds = row["at_least"], row["at_most"]
@@ -259,13 +279,13 @@ def _describe_medians(title: str, records: Records) -> Section:
             median = "not reached" if median is None else float(f"{median:.3g}")
         line |= {
             "median": median,
-            "range": None if is_exact else _format_range(*bounds),
+            BOUNDS: None if is_exact else _format_range(*bounds),
         }
         line["95% CI"] = _format_range(row.get("lower"), row.get("upper"))
         lines.append({key: None if x == UNKNOWN else x for key, x in line.items()})
     table = format_records(lines)
-    note = "A median with a range is an estimate, and the exact one lies in that range."
-    return Section(title, table, [note] * ("range" in table[0]))
+    note = "A median is an estimate where bounds for the exact one stand beside it."
+    return Section(title, table, [note] * (BOUNDS in table[0]))
 
 
 def _format_p_value(p: float | None) -> str:

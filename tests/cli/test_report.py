@@ -46,12 +46,16 @@ def copy(name):
 
 @pytest.fixture
 def read(call):
-    """Writes `a.html`, and returns its words, with `[picture]` for each picture."""
+    """Writes `a.html`, and returns its words, with `[picture]` for each picture.
+
+    A name that is set as code stands between backticks.
+    """
 
     def read_page(run="run"):
         code, _, err = call("report", run, "--to=a.html")
         assert code == 0, err
         page = re.sub("<img[^>]*>", "[picture]", Path("a.html").read_text())
+        page = re.sub("</?code>", "`", page)
         return " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
 
     return read_page

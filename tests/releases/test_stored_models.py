@@ -97,8 +97,12 @@ def test_a_study_has_its_tables(copy_feature):
 
 @pytest.mark.slow
 def test_the_report_of_a_study_has_its_figures(copy_feature):
+    cells = copy_feature("study")["cells"]
+    # A page shows four digits of a test's statistic. The tables above have all of them.
     figures = {
-        cell for cell in copy_feature("study")["cells"] if re.match(r"-?\d", cell)
+        f"{float(cell):.4g}" if before in ("chi squared", "likelihood ratio") else cell
+        for before, cell in zip(["", *cells], cells, strict=False)
+        if re.match(r"-?\d", cell)
     }
     assert run_guarded(diamondc, ["report", "run", "--to=report.html"]) == 0
     page = Path("report.html").read_text()

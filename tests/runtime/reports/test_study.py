@@ -1,6 +1,7 @@
 """How the tables and pictures of a study are laid out, from records."""
 
 import contextlib
+import re
 from xml.etree import ElementTree
 
 import numpy as np
@@ -9,7 +10,9 @@ import pytest
 from diamond.dsl.vocabulary import Cox, Linear
 from diamond.runtime.inference.sums import Findings
 from diamond.runtime.monitoring import plot
-from diamond.runtime.reports.sections import format_section
+from diamond.runtime.reports.page import write_page
+from diamond.runtime.reports.run import describe_origin, join_noise
+from diamond.runtime.reports.sections import Report, Section, format_section
 from diamond.runtime.reports.study import describe_findings
 from diamond.runtime.sums.models.kaplan_meier import _tabulate_curve
 from diamond.runtime.sums.regressions.inference import tabulate_coefficients
@@ -120,10 +123,42 @@ def test_a_median_that_is_not_reached_is_called_so():
     keys = "group by lower upper estimate at_least at_most"
     rows = ("a", "arm", 90, None, None, None, None), ("b", "arm", 0, 90, 41.26, 30, 60)
     assert describe(medians=make_records(keys, *rows)).table == [
-        ["group", "median", "range", "95% CI"],
+        ["group", "median", "exact median lies in", "95% CI"],
         ["arm=a", "not reached", "-", "90 or more"],
         ["arm=b", "41.3", "30 to 60", "0 to 90"],
     ]
+
+
+def test_the_statistic_of_a_test_has_four_digits():
+    terms = make_records("term chi_squared p_value", ("a", 0.975657, 0.3))
+    assert describe(terms=terms).table[1] == ["a", "0.9757", "0.300"]
+    rows = ("likelihood_ratio", 81.5368), ("chi_squared", 12345.6), ("aic", 8161.35)
+    table = describe(fit=make_records("statistic value", *rows)).table
+    assert [row[1] for row in table[1:]] == ["81.54", "12,346", "8161.35"]
+
+
+def test_the_flow_has_the_names_of_the_sites():
+    tables = {
+        "flow": make_records("site read", (0, 5), (1, 7)),
+        "gaps": make_records("site column", (1, "x")),
+    }
+    [section] = describe_findings(Findings(tables, TRIAL, []), "{} (Oslo)".format)
+    assert [row[0] for row in section.table[1:]] == ["0 (Oslo)", "1 (Oslo)", "all"]
+    assert section.notes == ["At site 1 (Oslo), the incomplete rows lack `x`."]
+
+
+def test_a_noisy_metric_has_its_noise_in_its_cell():
+    metrics = {"accuracy": 0.897123, "accuracy/noise": 0.00912, "loss": 0.5}
+    assert join_noise(metrics) == {"accuracy": "0.897 (noise SD 0.009)", "loss": 0.5}
+
+
+def test_a_page_sets_quoted_names_as_code(tmp_path):
+    sections = [Section("a", notes=["`<b>`"], text="`c`")]
+    sections += describe_origin({"scheme": "`d`"})
+    write_page(Report("e", ["`f` and `g`"], sections), tmp_path / "a.html")
+    page = (tmp_path / "a.html").read_text()
+    assert re.findall("<code>(.*?)</code>", page) == ["f", "g", "&lt;b&gt;", "c"]
+    assert re.findall("`.*`", page) == ["`d`"]
 
 
 def test_crude_ratios_stand_beside_the_adjusted_ones():
