@@ -192,17 +192,23 @@ def _explain_refusal(program: Program) -> Iterator[None]:
         raise
 
 
-def describe_fit(name: str, num_bytes: int, method: str) -> str:
+def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) -> str:
     """Says whether so many bytes fit on a device, and how they were determined.
+
+    Unless the figure `is_whole`, it lacks the activations.
 
     Example:
         >>> describe_fit("v5e", 20 * 2**30, "estimated").splitlines()[0]
         'does not fit on v5e: 20 GiB of 15.8 GiB per device (estimated)'
     """
     device, usable = ACCELERATORS[name], count_usable_bytes(name)
-    verdict = "fits" if num_bytes <= usable else "does not fit"
+    verdict = (
+        "does not fit" if num_bytes > usable else "fits" if is_whole else "may fit"
+    )
     sizes = f"{format_bytes(num_bytes)} of {format_bytes(usable)}"
     lines = [f"{verdict} on {name}: {sizes} per device ({method})"]
+    if not is_whole:
+        lines.append("  that is without the activations, which only `--certify` counts")
     if num_bytes > usable:
         lines += [
             "  activations shrink with `remat = products`, more with `remat = block`, "

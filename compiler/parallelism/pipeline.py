@@ -54,7 +54,8 @@ counts once, and the stages sum their updates after the last tick.
 A user-defined model must have the attributes `embed`, `blocks` (a list) and `head`. The
 loss function is split at its single call to the model: the first stage runs the code
 before the call, and the last stage the code after it. Compilation checks that the parts
-reproduce the unsplit model. Its stages may differ only if `blocks` lists them.
+reproduce the unsplit model. Its stages may differ only if `blocks` lists them. A
+PyTorch model needs no such attributes, since its graph is cut between its blocks.
 
 Built-in models may also be sharded over other axes, since all devices of a stage run
 the same passes at each tick. ZeRO stage 3 then gathers the parameters once per step,

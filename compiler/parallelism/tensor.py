@@ -12,9 +12,10 @@ maximum logit, the sum of exponentials and the target's logit, so the full logit
 never materialized. Parameters without a shardable dim (norms, or a vocabulary that the
 axis size does not divide) are replicated, as are their gradients.
 
-A user-defined model is sharded along the dims named by `shard` rules or by its
-parameter metadata. XLA's partitioner then chooses the collectives, so `Program.certify`
-reports them but cannot check them against a prediction.
+A user-defined model is sharded along the dims named by `shard` rules, by its parameter
+metadata, or by the plan that `transformers` ships with it. XLA's partitioner then
+chooses the collectives, so `Program.certify` reports them but cannot check them against
+a prediction.
 
 Where XLA shards a user's model, the bytes that `explain` gives for batch statistics are
 an upper bound, since XLA may send only a shard of them.

@@ -51,8 +51,9 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
     if not session.regime.is_on_host:
         sections.append(describe_peaks(peaks, "estimated"))
     if (device := session.scheme.accelerator) is not None:
-        size = max(peaks.values())
-        sections.append(targets.describe_fit(device, size, "estimated"))
+        # The trace does not show how XLA's partitioner will divide the activations.
+        size, is_whole = max(peaks.values()), not plan.partitioned_axes
+        sections.append(targets.describe_fit(device, size, "estimated", is_whole))
     # On a CPU there is no kernel to choose. Elsewhere, the scheme's `device` counts.
     if device is not None or jax.default_backend() != "cpu":
         choices = list_attention(plan, session.task, shapes, describe_device(device))

@@ -3,7 +3,7 @@
 import dataclasses
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,6 +32,7 @@ def print_result(
     output_format: str,
     counts: "IslandCounts | None" = None,
     trained: "TrainedRun | None" = None,
+    uncounted: Iterable[str] = (),
 ) -> None:
     """Prints a summary or JSON to stdout.
 
@@ -42,6 +43,7 @@ def print_result(
         output_format: "text" or "json".
         counts: Those of a run with a coordinator. Otherwise they are null in JSON.
         trained: A model that learns by sums. By default, it is read from the run.
+        uncounted: The axes over which XLA chooses the messages, which no plan counts.
     """
     from diamond.runtime.inference.sums import MAIN_TABLE, has_table, read_findings
     from diamond.runtime.inference.trained_run import read_run
@@ -58,6 +60,8 @@ def print_result(
         print_json(data | (counts._asdict() if counts else _NO_COUNTS))
         return
     rows = _summarize_result(result, wire_bytes)
+    for axis in uncounted:
+        rows[f"sent over {axis}"] = "not counted: `explain --certify` lists it"
     if counts is not None:
         rows["lost"] = format_count(counts.lost_members, "member")
         if num_dropped := counts.dropped_gradients:

@@ -5,6 +5,7 @@ cannot carry that mark as the dim's name from the start, since Muon and LoRA rea
 other name, and whether the dim can be sharded depends on the size of the axis.
 """
 
+import math
 from typing import Any
 
 import jax
@@ -14,6 +15,7 @@ from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.parallelism import Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.muon.matrices import format_path
 from diamond.runtime.tasks.tracing import inspect_module
@@ -27,20 +29,30 @@ def name_planned_dims(
     if tensor is None:
         return task
 
-    def find_marks(module: nnx.Module) -> dict[str, int]:
-        # A dim that the axis does not divide, such as an odd vocabulary, stays whole.
+    def find_marks(module: nnx.Module) -> dict[str, tuple[int, tuple[int, ...]]]:
         return {
-            "/".join(map(str, path)): dim
+            "/".join(map(str, path)): (dim, x.shape)
             for path, x in nnx.iter_graph(module)
             if isinstance(x, nnx.Param)
             and (dim := x.get_metadata().get("torch_sharded_dim")) is not None
-            and x.shape[dim] % tensor[0].size == 0
         }
+
+    axis, planned = tensor[0], inspect_module(model, find_marks)
+    # A dim that the axis does not divide, such as an odd vocabulary, stays whole.
+    marks = {
+        k: dim for k, (dim, shape) in planned.items() if shape[dim] % axis.size == 0
+    }
+    if 2 * len(marks) < len(planned):
+        common = math.gcd(*(shape[dim] for dim, shape in planned.values()))
+        warn_user(
+            f"`tensor over {axis.name}` leaves {len(planned) - len(marks)} of the "
+            f"{len(planned)} tensors in the model's plan whole, since {axis.size} does "
+            f"not divide their dims: a size that divides {common} would shard all"
+        )
 
     def rename(keys: tuple[Any, ...], dims: tuple[str, ...]) -> tuple[str, ...]:
         dim = marks.get(format_path(keys))
         return dims if dim is None else (*dims[:dim], "mlp", *dims[dim + 1 :])
 
-    marks = inspect_module(model, find_marks)
     dims = jax.tree.map_with_path(rename, task.dims, is_leaf=lambda x: type(x) is tuple)
     return task._replace(dims=dims)

@@ -19,7 +19,12 @@ EXAMPLE = "diamondc import distilbert --to base --classes 2"
 @click.argument("folder", type=FOLDER)
 @click.option("--to", required=True, type=FOLDER, help="New, or an earlier import.")
 @click.option("--classes", type=COUNT, metavar="N", help="Outputs of a new head.")
-@click.option("--length", type=COUNT, metavar="N", help="Tokens; up to 128 by default.")
+@click.option(
+    "--length",
+    type=COUNT,
+    metavar="N",
+    help="Tokens in each example that the model will train on; up to 128 by default.",
+)
 @click.option("--size", type=COUNT, metavar="N", help="Height and width of the images.")
 def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     """Convert a model of transformers or timm.

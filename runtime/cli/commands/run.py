@@ -213,4 +213,11 @@ def run(
             return
         metrics = RunDirectory(run_dir).metrics
         wire_bytes = read_wire_bytes(session.plan, metrics)
-        print_result(scheme.name, result, wire_bytes, output_format, trained=trained)
+        print_result(
+            scheme.name,
+            result,
+            wire_bytes,
+            output_format,
+            trained=trained,
+            uncounted=sorted(session.plan.partitioned_axes),
+        )

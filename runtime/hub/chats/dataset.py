@@ -131,7 +131,11 @@ def read_model_files(
             text = PLAIN if name == "plain" else find_file(root, name).read_bytes()
             files |= dict.fromkeys({FOR_TOOLS} & {*files} | {TEMPLATE}, text)
     if "tokenizer.json" not in files:
-        fix = f"download the model to `{base}`" if base else "set `pretrained`"
+        fix = (
+            f"download the model's tokenizer to `{base}`"
+            if base
+            else "set `pretrained`"
+        )
         raise DataError(f"`chats` needs a `tokenizer.json`: {fix}, or set `tokenizer`")
     return files
 

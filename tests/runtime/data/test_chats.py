@@ -285,7 +285,7 @@ def test_a_template_has_limits(source, cause):
 
 def test_a_missing_base_is_named(tmp_path):
     scheme = load_text('data chats { files = "c" }\ntrain { pretrained = "smol" }')[0]
-    with pytest.raises(DataError, match="download the model to `smol`"):
+    with pytest.raises(DataError, match="download the model's tokenizer to `smol`"):
         open_scheme_data(scheme, tmp_path)
 
 

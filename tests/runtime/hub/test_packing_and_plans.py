@@ -117,6 +117,19 @@ def test_a_plan_of_transformers_marks_the_dims_of_weights_biases_and_experts():
 def test_tensor_follows_the_plan_where_no_rule_or_size_forbids_it(
     tmp_path, size, rule, body, head
 ):
+    task = make_planned_task(tmp_path, size, rule)
+    assert (task.dims["body"]["weight"], task.dims["fc"]["weight"]) == (body, head)
+
+
+def test_a_size_that_divides_little_of_the_plan_gets_a_warning(tmp_path):
+    with (
+        pytest.warns(UserWarning, match="2 of the 2 tensors .* since 997 does not"),
+        pytest.raises(ValueError, match="shards nothing"),
+    ):
+        make_planned_task(tmp_path, 997, "")
+
+
+def make_planned_task(tmp_path, size, rule):
     base = write_language_model(tmp_path, packs=True)
     model = read_graph(base)
     dims = {"body.weight": 1, "fc.weight": 0}
@@ -124,5 +137,4 @@ def test_tensor_follows_the_plan_where_no_rule_or_size_forbids_it(
     (base / "graph.json").write_bytes(format_model(replace(model, tensors=specs)))
     layout = f"\nmesh {{ a = {size} }}\nparallelism {{ tensor over a; {rule} }}"
     scheme, _ = load_text(MODEL + TEXT + layout)
-    task = make_task(scheme, tmp_path, diamond.open_data(scheme, tmp_path))
-    assert (task.dims["body"]["weight"], task.dims["fc"]["weight"]) == (body, head)
+    return make_task(scheme, tmp_path, diamond.open_data(scheme, tmp_path))
