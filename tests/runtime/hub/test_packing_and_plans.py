@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.models import add_imported
 from diamond.runtime.assembly.sources import open_data
@@ -124,7 +125,7 @@ def test_tensor_follows_the_plan_where_no_rule_or_size_forbids_it(
 def test_a_size_that_divides_little_of_the_plan_gets_a_warning(tmp_path):
     with (
         pytest.warns(UserWarning, match="2 of the 2 tensors .* since 997 does not"),
-        pytest.raises(ValueError, match="shards nothing"),
+        pytest.raises(LegalityError, match="shards nothing"),
     ):
         make_planned_task(tmp_path, 997, "")
 
