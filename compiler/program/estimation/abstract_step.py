@@ -35,7 +35,7 @@ class AbstractStep:
         aliases = list(zip(donated, jaxpr.invars, strict=False))
         # The peak includes the gradients. The plan already lists those, so they are
         # subtracted.
-        peak_bytes = estimate_peak_bytes(jaxpr, aliases)
+        peak_bytes = estimate_peak_bytes(jaxpr, aliases, is_on_cpu=is_on_cpu)
         grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
         items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]
         if plan.remat == "offload" and (

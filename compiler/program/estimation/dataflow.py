@@ -66,6 +66,7 @@ class OpNode:
         params: Static parameters of the primitive, such as a loop's body.
         operands: All operands in order, with None for a literal.
         outputs: The arrays that the operation produces.
+        shapes: The shapes and types of the operands, for a single equation.
         runs_during: Bitset of the operations during which the inputs are read:
             this one if its output is materialized, and any that it is fused into.
     """
@@ -74,6 +75,7 @@ class OpNode:
     params: dict[str, Any]
     operands: list[ArrayNode | None]
     outputs: list[ArrayNode]
+    shapes: tuple[Any, ...] = ()
     runs_during: int = 0
 
     @property
@@ -140,7 +142,8 @@ def _flatten_jaxpr(
             outputs = [ArrayNode(count_bytes(var)) for var in eqn.outvars]
             env.update(zip(eqn.outvars, outputs, strict=True))
             operands = [env[atom] if is_var(atom) else None for atom in eqn.invars]
-            yield OpNode(name, params, operands, outputs)
+            shapes = tuple(atom.aval for atom in eqn.invars)
+            yield OpNode(name, params, operands, outputs, shapes)
 
 
 def _get_node(atom: Any, env: dict[Any, ArrayNode]) -> ArrayNode:

@@ -9,7 +9,7 @@ operations in jaxpr order and approximates XLA's buffer assignment:
 * An elementwise result may overwrite an operand that is not read again.
 * An output overwrites its donated input, which is copied first if it is still needed.
 * A loop updates its carry in place. A loop body, or the largest branch of a `cond`,
-  adds its internal peak.
+  adds its internal peak. So does the algorithm that a CPU chooses for a convolution.
 
 Sets of operations are integer bitsets, with bit i for operation i.
 `docs/explanation/measurements.md` compares the estimates with XLA's numbers.
@@ -17,12 +17,14 @@ Sets of operations are integer bitsets, with bit i for operation i.
 
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import jax
 from jax.extend import core
 
 from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.convolutions import convolve
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.estimation.dataflow import (
     ArrayNode,
@@ -30,6 +32,7 @@ from diamond.compiler.program.estimation.dataflow import (
     SizeFn,
     build_graph,
 )
+from diamond.compiler.step.model_variables import is_float
 
 
 def _parse_names(text: str) -> frozenset[str]:
@@ -65,6 +68,8 @@ def estimate_peak_bytes(
     jaxpr: core.Jaxpr,
     aliases: Sequence[tuple[Any, Any]],
     count_bytes: SizeFn = count_device_bytes,
+    *,
+    is_on_cpu: bool = False,
 ) -> int:
     """Returns the peak bytes of live temporaries, excluding arguments and results.
 
@@ -72,6 +77,7 @@ def estimate_peak_bytes(
         jaxpr: The computation to analyze.
         aliases: `(outvar, invar)` pairs in which the output overwrites a donated input.
         count_bytes: `count_device_bytes` or `count_host_bytes`.
+        is_on_cpu: Whether the computation is a step that is lowered for a CPU.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -97,7 +103,7 @@ def estimate_peak_bytes(
             live_bytes += array.num_bytes
             bytes_freed_at[_find_last_read(ops, array)] += array.num_bytes
         # Operands and outputs coexist during an operation, unless they share a buffer.
-        body_bytes, carry = _analyze_body(op, count_bytes)
+        body_bytes, carry = _analyze_body(op, count_bytes, is_on_cpu)
         reused_bytes = _count_reused_bytes(ops, index, carry)
         peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
         live_bytes -= bytes_freed_at[index]
@@ -114,13 +120,22 @@ def _is_on_host(var: Any) -> bool:
 
 
 def _analyze_body(
-    op: OpNode, count_bytes: SizeFn
+    op: OpNode, count_bytes: SizeFn, is_on_cpu: bool
 ) -> tuple[int, list[ArrayNode | None]]:
     """Returns the peak bytes inside a control-flow operation, and its loop carry."""
+    estimate = partial(
+        estimate_peak_bytes, count_bytes=count_bytes, is_on_cpu=is_on_cpu
+    )
+    if op.name == "conv_general_dilated" and is_on_cpu:
+        operands = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in op.shapes]
+        if not all(x.size and x.ndim > 2 and is_float(x) for x in operands):
+            return 0, []
+        chosen = partial(convolve, num_cores=1, is_local=True, **op.params)
+        return estimate_peak_bytes(jax.make_jaxpr(chosen)(*operands).jaxpr, []), []
     if op.name == "cond":
         # Only one branch runs, so the branches share their memory.
         branches = map(unwrap_jaxpr, op.params["branches"])
-        return max(estimate_peak_bytes(b, [], count_bytes) for b in branches), []
+        return max(estimate(branch, []) for branch in branches), []
     if op.name == "scan":
         body = unwrap_jaxpr(op.params["jaxpr"])
         num_consts, num_carry = count_scan_operands(op.params)
@@ -133,7 +148,7 @@ def _analyze_body(
         return 0, []
     # A loop body maps (*consts, *carry, *xs) to (*carry, *ys).
     aliases = zip(body.outvars[: len(carry)], body.invars[num_consts:], strict=False)
-    return estimate_peak_bytes(body, list(aliases), count_bytes), carry
+    return estimate(body, list(aliases)), carry
 
 
 def _mark_ancestors(ops: list[OpNode]) -> None:

@@ -171,7 +171,7 @@ def test_a_rule_names_the_experts() -> None:
 @pytest.mark.parametrize(
     ("strategy", "dim", "words"),
     [
-        (Expert(experts=4), None, "is named `expert`; add rules, or name the dims"),
+        (Expert(experts=4), None, 'is named `expert`; add rules to .*shard "up"'),
         (Expert(), "expert", r"write `expert\(experts = 4\)`"),
         (Expert(experts=4, top_k=1), "expert", "remove `top_k`"),
         (Sequence("all_to_all"), None, "remove `method`"),
