@@ -13,18 +13,16 @@ import os
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import argparse
-import copy
 import functools
 import tempfile
 from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 
 import diamond
 from benchmarks.interleave import compared
-from benchmarks.torch_graphs import Step, make_torch_step, time_step
+from benchmarks.torch_graphs import Pair, make_diamond_step, make_torch_step, time_step
 from diamond.runtime.devices import keep_memory
 
 SCHEME = """
@@ -65,21 +63,29 @@ def make_model(width: int, hidden_size: int, top_k: int) -> Any:
     return hf.Qwen3MoeForCausalLM(config).train()
 
 
-def make_diamond_step(model: Any, tokens: Any, folder: Path) -> Step:
-    """Returns a function that takes a step from the model's saved weights."""
-    model.save_pretrained(folder / "base")
-    path = folder / "mixture.diamond"
-    path.write_text(SCHEME.format(batch=len(tokens), context=tokens.shape[1] - 1))
-    batch = {"x": tokens[:, :-1], "y": tokens[:, 1:]}
-    program = diamond.compile(diamond.load(path), root=folder)
-    state = program.init(jax.random.key(0))
+def open_pair(name: str) -> Pair:
+    """Returns both sides of a shape, which start from the same weights."""
+    import torch
 
-    def step() -> float:
-        nonlocal state
-        state, metrics = jax.block_until_ready(program.step(state, batch))
-        return float(metrics["loss"])
+    width, hidden_size, top_k, batch, context = SHAPES[name]
+    model = make_model(width, hidden_size, top_k)
+    tokens = np.random.default_rng(0).integers(0, 256, (batch, context + 1), np.int32)
+    with tempfile.TemporaryDirectory() as folder:
+        model.save_pretrained(Path(folder, "base"))
+        path = Path(folder, "mixture.diamond")
+        path.write_text(SCHEME.format(batch=batch, context=context))
+        program = diamond.compile(diamond.load(path), root=folder)
 
-    return step
+    def compute_loss(module: Any, batch: Any) -> Any:
+        logits = module(batch["x"]).logits.flatten(0, 1)
+        return torch.nn.functional.cross_entropy(logits, batch["y"].flatten())
+
+    return Pair(
+        program=program,
+        module=model,
+        compute_loss=compute_loss,
+        batch={"x": tokens[:, :-1], "y": tokens[:, 1:]},
+    )
 
 
 def main() -> None:
@@ -93,18 +99,12 @@ def main() -> None:
     keep_memory()
     ways = ["eager", "grouped_mm", *["grouped_mm compiled"] * options.compile]
     for name in options.shapes:
-        width, hidden_size, top_k, batch, context = SHAPES[name]
-        model = make_model(width, hidden_size, top_k)
-        tokens = np.random.default_rng(0).integers(0, 256, (batch, context + 1))
-        inputs = {"input_ids": tokens[:, :-1], "labels": tokens[:, :-1]}
-        with tempfile.TemporaryDirectory() as folder:
-            step = make_diamond_step(model, tokens.astype(np.int32), Path(folder))
-        ours = functools.partial(time_step, step)
+        pair = open_pair(name)
+        ours = functools.partial(time_step, make_diamond_step(pair))
         for way in ways:
-            peer = copy.deepcopy(model)
-            peer.set_experts_implementation(way.split()[0])
-            theirs = make_torch_step(peer, inputs, f"fused {way}")
-            theirs = functools.partial(time_step, theirs)
+            experts, _, mode = way.partition(" ")
+            pair.module.set_experts_implementation(experts)
+            theirs = functools.partial(time_step, make_torch_step(pair, mode))
             ratio = compared(ours, theirs, pairs=options.pairs)
             print(
                 f"{name:10} {way:20} {ratio.median:.2f} ({ratio.low:.2f} to "

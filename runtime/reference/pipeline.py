@@ -15,16 +15,13 @@ sends its own tokens.
 import functools
 from collections.abc import Callable
 from operator import itemgetter
+from types import SimpleNamespace
 from typing import Any
 
 import jax
 import numpy as np
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.parallelism.stages.stacked_blocks import (
-    BlockPlace,
-    lift_blocks,
-    lower_blocks,
-)
 from diamond.compiler.step.task import Mean, Task
 from diamond.dsl.vocabulary import Cast, Int8, Pipeline, Rotated, Scheme, Sequence
 from diamond.runtime.reference import batches
@@ -116,7 +113,7 @@ def _compute_loss(
     """Returns `((loss, aux), new variables)` for one microbatch."""
     pipeline = find_strategy(scheme, Pipeline)
     assert pipeline is not None
-    params, variables = (lift_blocks(x, parts.path) for x in (params, variables))
+    params, variables = (_move(x, parts.path, _BLOCKS) for x in (params, variables))
     num_rows = len(jax.tree.leaves(params[_BLOCKS])[0])
     # Chunks are dealt to the stages in turn. The stack has equally many rows for each
     # stage, of which the last ones stay unused in a stage with fewer blocks.
@@ -153,7 +150,7 @@ def _compute_loss(
         row = first_row + offset
         block, own = jax.tree.map(itemgetter(row), (params[_BLOCKS], block_vars))
         (x, aux_loss), new_vars[row] = parts.block(
-            block, own, x, batch, BlockPlace(depth, end_vars)
+            block, own, x, batch, SimpleNamespace(index=depth, variables=end_vars)
         )
         aux_losses.append(0 if aux_loss is None else aux_loss)
     metrics, new_variables = parts.head_loss(ends, end_vars, x, batch)
@@ -164,8 +161,19 @@ def _compute_loss(
         ]
         stacked = jax.tree.map(_stack, *rows)
         new_variables = {**new_variables, _BLOCKS: stacked}
-    new_variables = lower_blocks(new_variables, parts.path)
+    new_variables = _move(new_variables, _BLOCKS, parts.path)
     return (metrics.pop("loss") + sum(aux_losses), metrics), new_variables
+
+
+def _move(tree: Tree, old: str, new: str) -> Tree:
+    """Moves the blocks to another path, since a PyTorch model has its own for them."""
+    if tree is None or old == new:
+        return tree
+    moved = {
+        new + name[len(old) :] if name.startswith(f"{old}/") else name: leaf
+        for name, leaf in flatten_mapping(tree, sep="/").items()
+    }
+    return unflatten_mapping(moved, sep="/")
 
 
 def _drop_blocks(tree: Tree) -> Tree:

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.compiler.step.task import BlockUse
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.checkpoints.reader import wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
@@ -57,6 +58,7 @@ def test_reading_changes_nothing(store, reader, warned):
     assert reader.latest_step() == 10
     assert reader.restore_latest(flat(0))["x"][0] == 1
     program = types.SimpleNamespace(abstract_state=flat(0), scheme=diamond.Scheme("a"))
+    program.task = types.SimpleNamespace(block_use=BlockUse())
     with pytest.warns(UserWarning, match="step 20 is corrupt"):
         state = diamond.restore(program, store.directory.parent)
     assert state["x"][0] == 1

@@ -225,5 +225,5 @@ def test_an_mlp_is_no_folder_for_transformers(tmp_path) -> None:
         "tiny", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=1)
     )
     diamond.run(scheme, tmp_path / "run")
-    with pytest.raises(InvalidSchemeError, match="only a `transformer`"):
+    with pytest.raises(InvalidSchemeError, match="only an imported model, or a `t"):
         diamond.export(tmp_path / "run", tmp_path / "theirs")
