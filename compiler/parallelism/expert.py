@@ -109,6 +109,16 @@ class ExpertSlots(NamedTuple):
         gathered = _take_rows(slot_outputs, slots, self.choice_in_slot[:, None])
         return jnp.einsum("tk,tkw->tw", weights, gathered.reshape(*weights.shape, -1))
 
+    def spread(self, weights: jax.Array) -> jax.Array:
+        """Gives each slot the weight of its choice: `[T, k]` -> `[E C, 1]`."""
+        readers = self.slot_of_choice.reshape(-1, 1)
+        return _take_rows(weights.reshape(-1, 1), self.choice_in_slot, readers)
+
+    def add_up(self, outputs: jax.Array) -> jax.Array:
+        """Like `combine`, for `[E C, width]` outputs that are already weighted."""
+        token_in_slot = self.choice_in_slot // self.slot_of_choice.shape[1]
+        return _add_rows(outputs, self.slot_of_choice, token_in_slot)
+
 
 def count_expert_slots(config: Expert, num_tokens: int) -> int:
     """Returns the slots per expert, C, when routing `num_tokens` tokens together.
@@ -193,4 +203,16 @@ def _take_rows_bwd(inverse: jax.Array, grad: jax.Array) -> tuple[jax.Array, None
 
 _take_rows.defvjp(
     lambda x, rows, inverse: (_take_rows(x, rows, inverse), inverse), _take_rows_bwd
+)
+
+
+@custom_vjp
+def _add_rows(x: jax.Array, rows: jax.Array, inverse: jax.Array) -> jax.Array:
+    """Sums `x[rows[i]]` for each i. This is the transpose of `_take_rows`."""
+    return _take_rows_bwd(rows, x)[0]
+
+
+_add_rows.defvjp(
+    lambda x, rows, inverse: (_add_rows(x, rows, inverse), (inverse, rows)),
+    lambda indices, grad: (_take_rows(grad, *indices), None, None),
 )

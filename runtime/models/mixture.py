@@ -161,8 +161,11 @@ class Mixture(nnx.Module):
             y = slots.combine(self._apply_to_slots(slots.dispatch(tokens)), weights)
         else:
             tiles = sort_by_expert(choices, self.routing.experts)
-            rows = self._apply_experts(tiles.dispatch(tokens), tiles.multiply)
-            y, slots = tiles.combine(rows, weights), tiles.slots
+            slots, rows = tiles.slots, tiles.dispatch(tokens)
+            # The last layer is linear, so its inputs can take the router's weights. The
+            # backward pass then needs no copy of its outputs.
+            scales = slots.spread(weights)
+            y = tiles.combine(self._apply_experts(rows, tiles.multiply, scales))
         # Under tensor parallelism these are partial sums. Reducing after the combine
         # sends one vector per token instead of one per slot.
         if self.tensor_group is not None:
@@ -183,8 +186,10 @@ class Mixture(nnx.Module):
         y = self._apply_experts(x, multiply)
         return self.expert_group.all_to_all(y, split_dim=1, concat_dim=0)
 
-    def _apply_experts(self, rows: jax.Array, multiply: Multiply) -> jax.Array:
-        """Passes rows through their experts, which `multiply` knows."""
+    def _apply_experts(
+        self, rows: jax.Array, multiply: Multiply, scales: jax.Array | int = 1
+    ) -> jax.Array:
+        """Passes rows through the experts that `multiply` knows, and scales them."""
 
         def project(layer: Any, x: jax.Array) -> jax.Array:
             if isinstance(layer, ExpertDense):
@@ -197,7 +202,7 @@ class Mixture(nnx.Module):
             hidden = jax.nn.silu(gate) * up
         else:
             hidden = jax.nn.gelu(up)
-        return project(self.down, hidden)
+        return project(self.down, scales * hidden)
 
 
 class MixtureBlock(BlockBase):

@@ -88,9 +88,9 @@ class ExpertTiles(NamedTuple):
         of_tiles = jnp.take(widen_to_fp32(vectors), self.owners, axis=0, mode="clip")
         return jnp.repeat(of_tiles, self.slots.capacity, axis=0).astype(vectors.dtype)
 
-    def combine(self, rows: jax.Array, weights: jax.Array) -> jax.Array:
-        """Adds up each token's rows, by the router's `weights`, `[T, k]`."""
-        return self.slots.combine(rows[None], weights.astype(rows.dtype))
+    def combine(self, rows: jax.Array) -> jax.Array:
+        """Adds up each token's rows: `[rows, width]` -> `[T, width]`."""
+        return self.slots.add_up(rows)
 
 
 def measure_tiles(num_choices: int, num_experts: int) -> tuple[int, int]:
@@ -116,7 +116,7 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
         >>> tiles = sort_by_expert(jnp.array([[1], [0], [1]]), num_experts=2)
         >>> rows = tiles.dispatch(jnp.array([[1.0], [2.0], [3.0]]))
         >>> rows = tiles.multiply(rows, jnp.array([[[10.0]], [[100.0]]]))
-        >>> tiles.combine(rows, jnp.ones((3, 1))).ravel().tolist()
+        >>> tiles.combine(rows).ravel().tolist()
         [100.0, 20.0, 300.0]
     """
     experts = jnp.asarray(choices, jnp.int32).ravel()

@@ -37,7 +37,9 @@ def in_tiles(arrays, choices, transposed=False):
     tiles = expert_tiles.sort_by_expert(choices, NUM_EXPERTS)
     kernels = kernels.mT if transposed else kernels
     rows = tiles.multiply(tiles.dispatch(x), kernels, transposed=transposed)
-    return jnp.sin(tiles.combine(rows + tiles.select(biases), weights)).sum()
+    return jnp.sin(
+        tiles.combine((rows + tiles.select(biases)) * tiles.slots.spread(weights))
+    ).sum()
 
 
 def one_by_one(arrays, choices):
@@ -73,8 +75,8 @@ def test_padding_is_no_work_that_the_model_needs(device):
     arrays, choices = draw(99)
     is_trained = [False, True, False, False]
     flops = count_model_flops(lambda a, _: in_tiles(a, choices), arrays, {}, is_trained)
-    # The kernels' products and their gradients, and the weighted sum with one gradient.
-    assert flops == pytest.approx(2 * (2 * 198 * 3 * 4) + 2 * (2 * 198 * 4), abs=3)
+    # The kernels' products count, and so do their gradients.
+    assert flops == pytest.approx(2 * (2 * 198 * 3 * 4), abs=3)
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ def _apply_experts(
     y = tiles.multiply(tiles.dispatch(x), weight, transposed=not inputs_first)
     if bias is not None:
         y += tiles.select(bias)
-    return tiles.combine(y, jnp.ones((len(x), 1), y.dtype))
+    return tiles.combine(y)
 
 
 @row("histc.default")
