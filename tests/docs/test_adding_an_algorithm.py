@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("grammar", "dsl", "compiler", "runtime", "diamond", "tests")
+FOLDERS = ("grammar", "dsl", "compiler", "runtime", "diamond", "tests", "docs")
 BLOCK = re.compile(r"```python\n# ([\w/.]+)(?:, in (\w+))?\n(.*?)```", re.DOTALL)
 PAGE = ROOT / "docs/development/adding_an_algorithm.md"
 STEPS = BLOCK.findall(PAGE.read_text(encoding="utf-8"))
