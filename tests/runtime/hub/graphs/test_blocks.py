@@ -232,3 +232,15 @@ def test_a_checkpoint_moves_between_replicas_stages_and_hosts_under_pytorchs_nam
     assert found.keys() == model.tensors.keys()
     for name, value in read_run(tmp_path / "unbroken").tensors.items():
         np.testing.assert_allclose(found[name], value, 1e-4, 1e-5, err_msg=name)
+
+
+@pytest.mark.slow
+def test_a_codec_between_stages_is_that_of_the_reference_engine(tmp_path):
+    write_deep_model(tmp_path / "base", make_model(ALTERNATING))
+    text = write_scheme(pipeline("compression = int8"), "precision = fp64")
+    mesh, reference = (
+        diamond.run(load_text(text)[0], tmp_path / engine, tmp_path, engine)
+        for engine in ("mesh", "reference")
+    )
+    assert reference.loss == pytest.approx(mesh.loss, abs=1e-10)
+    assert reference.metrics == pytest.approx(mesh.metrics, abs=1e-10)
