@@ -182,6 +182,10 @@ def _warn_of_numbers(before: _Attributes, first_reads: dict[Any, Any]) -> None:
         # Texts are compared, since comparing a symbolic size would fix the batch size.
         if not isinstance(new, _NUMBERS) or repr(new) == repr(old):
             continue
+        # A classifier of `transformers` notes its kind of loss in its config, and every
+        # call would note the same.
+        if is_entry and old is None and isinstance(new, str):
+            continue
         is_read = first_reads.get((id(layer), name), first_reads) is old
         # A layer that caches a tensor, such as a mask, often notes its length beside
         # it.

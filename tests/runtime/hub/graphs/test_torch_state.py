@@ -1,6 +1,7 @@
 """What a module keeps in Python is traced rightly, or is named, and is put back."""
 
 import types
+import warnings
 
 import numpy as np
 import pytest
@@ -160,3 +161,22 @@ def normalize(how):
 )
 def test_an_attribute_that_loses_nothing_gets_no_warning(make):
     trace(make())
+
+
+@pytest.mark.slow
+def test_a_name_that_the_first_call_fills_in_gets_no_warning():
+    import torch
+
+    from diamond.runtime.hub.graphs.graph import Input
+    from diamond.runtime.hub.graphs.tracing import trace
+
+    class Classifier(torch.nn.Linear):
+        def forward(self, x):  # As a classifier of `transformers` does.
+            self.config.problem_type = self.config.problem_type or "regression"
+            return super().forward(x)
+
+    module = Classifier(2, 1)
+    module.config = types.SimpleNamespace(problem_type=None)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "a call changes")
+        trace(module, lambda x: [module(x)], [Input("float", (4, 2))], True)
