@@ -16,6 +16,7 @@ from diamond.compiler.plan.transports import (
 # unit of their processor time. `benchmarks/prediction/host_time.py` measured it for
 # each kind of collective, and for the bytes, on 2 and 4 hosts with `--unlimited`. A
 # link that `tc` shapes takes the processor over twice as long for each byte.
+# The hosts shared their cores with other work, so these figures are rough.
 _STARTS = {
     "all-reduce": 0.9,
     "all-gather": 0.6,
