@@ -202,9 +202,9 @@ def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) 
         'does not fit on v5e: 20 GiB of 15.8 GiB per device (estimated)'
     """
     device, usable = ACCELERATORS[name], count_usable_bytes(name)
-    verdict = (
-        "does not fit" if num_bytes > usable else "fits" if is_whole else "may fit"
-    )
+    verdict = "fits" if is_whole else "may fit"
+    if num_bytes > usable:
+        verdict = "does not fit"
     sizes = f"{format_bytes(num_bytes)} of {format_bytes(usable)}"
     lines = [f"{verdict} on {name}: {sizes} per device ({method})"]
     if not is_whole:

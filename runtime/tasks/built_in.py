@@ -165,9 +165,11 @@ def make_built_in_task(
         return build(spec, train, stage_blocks, num_chunks, optimizer)
     splits: list[Any] = [*iter_active_strategies(scheme, Pipeline, Sequence)]
     splits += iter_strategies(scheme, Expert)
-    is_balanced = spec.experts is not None and spec.experts.balance > 0
-    for split in splits or [None] * is_balanced:
+    for split in splits:
         read = check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, split)
+    # A stand-in for the model also collects the balance term, even if nothing is split.
+    if not splits and spec.experts is not None and spec.experts.balance > 0:
+        check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, None)
     task = _build_model_task(
         spec, train, stage_blocks, num_chunks, optimizer, loss, shapes
     )

@@ -163,10 +163,7 @@ def test_an_attribute_that_loses_nothing_gets_no_warning(make):
     trace(make())
 
 
-@pytest.mark.slow
 def test_a_name_that_the_first_call_fills_in_gets_no_warning():
-    import torch
-
     from diamond.runtime.hub.graphs.graph import Input
     from diamond.runtime.hub.graphs.tracing import trace
 
