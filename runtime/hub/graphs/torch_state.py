@@ -86,11 +86,22 @@ def export_call(
     return program
 
 
+@contextlib.contextmanager
+def undo_changes(module: Any) -> Iterator[None]:
+    """Puts the attributes of all of a module's layers back when the block ends."""
+    original = _Attributes(module.modules())
+    try:
+        yield
+    finally:
+        original.restore()
+
+
 class _Change(NamedTuple):
-    """A new value of a layer's attribute, or of an entry inside that attribute."""
+    """A new value of a layer's attribute `name`, or of the entry `key` inside it."""
 
     layer: Any
     name: str
+    key: Any
     is_entry: bool
     old: Any
     new: Any
@@ -128,7 +139,8 @@ class _Attributes:
             for key, new in _list_entries(holder).items():
                 old = copy.get(key, _UNSET)
                 if new is not old and id(old) not in self._tensors:
-                    yield _Change(layer, name if is_entry else key, is_entry, old, new)
+                    attribute = name if is_entry else key
+                    yield _Change(layer, attribute, key, is_entry, old, new)
 
     def find_new_tensors(self) -> dict[int, _Change]:
         """Returns the change that has stored each new tensor, by the tensor's `id`."""
@@ -178,13 +190,13 @@ def _watch_reads(*copies: _Attributes) -> Iterator[dict[tuple[int, str], Any]]:
 def _warn_of_numbers(before: _Attributes, first_reads: dict[Any, Any]) -> None:
     """Warns of each flag or number that a call has first read and then changed."""
     stored = before.find_new_tensors().values()
-    for layer, name, is_entry, old, new in before.iter_changes():
+    for layer, name, key, is_entry, old, new in before.iter_changes():
         # Texts are compared, since comparing a symbolic size would fix the batch size.
         if not isinstance(new, _NUMBERS) or repr(new) == repr(old):
             continue
         # A classifier of `transformers` notes its kind of loss in its config, and every
         # call would note the same.
-        if is_entry and old is None and isinstance(new, str):
+        if (name, key) == ("config", "problem_type") and old is None:
             continue
         is_read = first_reads.get((id(layer), name), first_reads) is old
         # A layer that caches a tensor, such as a mask, often notes its length beside

@@ -82,6 +82,11 @@ def count_inside(self, x):
     return x * min(self.state.step / 100, 1)
 
 
+def name_a_phase(self, x):
+    x, self.state.phase = x if self.state.phase else x - x.mean(0), "warm"
+    return x
+
+
 def carry(self, x):
     self.state = self.linear(x if self.state is None else x + self.state).detach()
     return self.state + x
@@ -107,6 +112,7 @@ def draw_once(self, x):
     [
         (set_flag, bool),
         (count_inside, lambda: types.SimpleNamespace(step=5)),
+        (name_a_phase, lambda: types.SimpleNamespace(phase=None)),
         (carry, lambda: None),
         (remember, list),
         (count_in_a_tensor, lambda: torch.ones(())),
