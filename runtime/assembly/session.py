@@ -43,6 +43,7 @@ from diamond.runtime.processes.peers import (
     fail_together,
     share_links,
 )
+from diamond.runtime.storage.program_cache import close_cache_if_protected
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_code.model_inputs import CALL, describe_call
@@ -116,6 +117,7 @@ def open_session(
     """
     num_processes = peers.num_processes
     check_options(scheme, engine, num_devices, num_processes)
+    close_cache_if_protected(scheme)
     regime = find_regime(scheme.model)
     if precision := regime.precision:
         scheme = replace(scheme, train=replace(scheme.train, precision=precision))

@@ -46,8 +46,8 @@ Set the variable DIAMONDC_TRACEBACKS to see the tracebacks of library threads, w
 otherwise summarized in one line.
 
 \b
-Commands keep compiled programs in ~/.cache/diamondc/programs, unless they run under
---policy or in several processes. DIAMONDC_PROGRAM_CACHE_GIB=0 turns that off.
+Commands keep compiled programs in ~/.cache/diamondc/programs, except under a policy,
+with `privacy` or in several processes. DIAMONDC_PROGRAM_CACHE_GIB=0 turns that off.
 
 \b
 Completion in the shell, for bash, zsh or fish:

@@ -14,7 +14,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.cli.output import print_diagnostics
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.program_cache import allow_cache
+from diamond.runtime.storage.program_cache import allow_cache, close_cache_if_protected
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -51,6 +51,8 @@ def load_scheme(
     violations = find_policy_violations(scheme, source_map, policy)
     if violations:
         raise SchemeError(violations, source)
+    # The command may go on with variants of the scheme that lack its policy.
+    close_cache_if_protected(scheme)
     return scheme, source_map
 
 

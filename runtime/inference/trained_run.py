@@ -37,6 +37,7 @@ from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.models.mixture import lift_capacity
 from diamond.runtime.storage import files
+from diamond.runtime.storage.program_cache import close_cache_if_protected
 from diamond.runtime.storage.run_layout import (
     INPUTS_FILE,
     MAX_INPUTS_BYTES,
@@ -148,6 +149,7 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
             step, meta = best_step, reader.metadata(best_step)
             scheme = read_saved_scheme(meta, run_dir)
     resume_precision(scheme.train.precision)
+    close_cache_if_protected(scheme)
     ensemble = find_ensemble_axis(make_mesh_axes(scheme)) if allows_ensemble else None
     members = [None] if ensemble is None else range(ensemble.size)
     tensors, *others = (read_weights(reader, step, member) for member in members)

@@ -7,9 +7,9 @@ kill has cut short, and needs file locks to bound its size.
 
 An entry is machine code that will be executed, so it is read only if nobody but the
 user can have written it. It also holds the program's constants, which may come from the
-data, as a column's mean does. So only the user may read it, and a command under a
-site's policy keeps none. Batches and the keys of `privacy` are arguments of a program,
-and never part of it.
+data, as a column's mean or the weight of a class does. So only the user may read it,
+and a command keeps none under a site's policy, a scheme's own `policy`, or `privacy`.
+Batches and the keys of `privacy` are arguments of a program, and never part of it.
 
 Only commands use the cache. A program that calls the Python API keeps JAX as it has set
 it up, and so does a user who has set `JAX_COMPILATION_CACHE_DIR`.
@@ -26,6 +26,7 @@ import warnings
 from pathlib import Path
 
 from diamond.compiler.cores import count_cores
+from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import files
 from diamond.runtime.system.native_log import drop_lines
@@ -46,6 +47,8 @@ _FALSE_ALARM = b"Target machine feature +prefer-no-"
 
 # Receives the cache's warnings while a command waits for `open_cache`.
 _note: NoteFn | None = None
+# This is the user's cache once `open_cache` has opened it.
+_opened: "ProgramCache | None" = None
 
 
 class ProgramCache:
@@ -89,6 +92,10 @@ class ProgramCache:
                 os.fchmod(file.fileno(), 0o600)
                 file.write(value)
 
+    def stop_storing(self) -> None:
+        """Makes `put` ignore all further entries."""
+        self._max_bytes = 0
+
     def _evict(self, num_bytes: int) -> None:
         """Deletes the entries that were used longest ago, until `num_bytes` remain."""
         files.remove_partials(self._folder)
@@ -114,13 +121,26 @@ def allow_cache(note: NoteFn | None) -> None:
 
 def open_cache() -> None:
     """Has JAX use the user's cache from now on, if a command has allowed that."""
+    global _opened
     if (note := _note) is not None:
         allow_cache(None)
-        keep_programs_in(files.find_cache_directory() / "programs", note)
+        _opened = keep_programs_in(files.find_cache_directory() / "programs", note)
 
 
-def keep_programs_in(folder: Path, note: NoteFn) -> bool:
-    """Has JAX keep its compiled programs in `folder`, and returns whether it will.
+def close_cache_if_protected(scheme: Scheme) -> None:
+    """Keeps no further programs in the user's cache if a scheme protects its rows.
+
+    The cache may be open already, since a command can set up its devices, or train
+    other schemes, before it gets to this one.
+    """
+    if scheme.policy or scheme.train.privacy:
+        allow_cache(None)
+        if _opened is not None:
+            _opened.stop_storing()
+
+
+def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
+    """Has JAX keep its compiled programs in `folder`, and returns that cache or None.
 
     Raises:
         SetupError: If the limit on the cache's size is no number.
@@ -139,16 +159,16 @@ def keep_programs_in(folder: Path, note: NoteFn) -> bool:
     # XLA writes the dumps that a user asks for only while it compiles.
     is_dumped = "--xla_dump_to" in os.environ.get("XLA_FLAGS", "")
     if is_off or has_peers or is_dumped or settings["jax_compilation_cache_dir"]:
-        return False
+        return None
     # A service's account may have no home directory. The path is then relative, and no
     # cache is kept.
     if not folder.is_absolute():
-        return False
+        return None
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         status = folder.stat()
     except OSError:
-        return False
+        return None
     if not _is_private(status):
         note(
             as_warning(
@@ -156,11 +176,12 @@ def keep_programs_in(folder: Path, note: NoteFn) -> bool:
                 f"delete it, or set {LIMIT_VARIABLE}=0 to do without it"
             )
         )
-        return False
+        return None
     # JAX compiles a damaged entry again, which replaces it, so its warning is hidden.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation")
-    install_cache(ProgramCache(folder, max_bytes), lambda: drop_lines(_FALSE_ALARM))
-    return True
+    cache = ProgramCache(folder, max_bytes)
+    install_cache(cache, lambda: drop_lines(_FALSE_ALARM))
+    return cache
 
 
 def _read_limit() -> int:

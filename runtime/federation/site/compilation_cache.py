@@ -29,7 +29,7 @@ def keep_compiled(run_dir: Path, note: NoteFn) -> Iterator[None]:
     # run directory, because that may have been copied from somebody who is not trusted.
     name = hashlib.sha256(bytes(run_dir.resolve())).hexdigest()[:16]
     folder = find_cache_directory() / "compiled" / name
-    is_kept = keep_programs_in(folder, note)
+    cache = keep_programs_in(folder, note)
     yield
-    if is_kept:
+    if cache is not None:
         shutil.rmtree(folder, ignore_errors=True)

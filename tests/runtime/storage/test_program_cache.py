@@ -9,7 +9,9 @@ import jax
 import pytest
 
 from diamond.compiler import compat_cache, compat_processes
-from diamond.runtime.cli.scheme import load_policy
+from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import program_cache
@@ -89,6 +91,7 @@ def installed(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv(LIMIT_VARIABLE)
     monkeypatch.setattr(program_cache, "_note", None)
+    monkeypatch.setattr(program_cache, "_opened", None, raising=False)
     monkeypatch.setattr(compat_cache, "install_cache", lambda x, _: stores.append(x))
     chosen = jax.config.values["jax_compilation_cache_dir"]
     jax.config.update("jax_compilation_cache_dir", None)
@@ -128,6 +131,35 @@ def test_no_cache_is_opened_in_silence(installed, tmp_path, monkeypatch, reason)
         monkeypatch.setenv("XDG_CACHE_HOME", "~" if reason == "no home" else os.devnull)
     program_cache.open_cache()
     assert not installed and not list(tmp_path.glob("**/programs"))
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        "policy { every = 1 }",
+        "train { privacy = private(epsilon = 3, delta = 1e-5, clip = 1) }",
+        "",
+    ],
+)
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_scheme_that_protects_its_rows_keeps_no_program(
+    installed, tmp_path, block, is_open
+):
+    (file := tmp_path / "a.diamond").write_text(
+        "model mlp { width = 2; layers = 1 }\n"
+        "data digits { batch = 16; partition = even }\n"
+        f"mesh {{ site = 2 }}\nreplicas over site {{ }}\n{block}"
+    )
+    program_cache.allow_cache(pytest.fail)
+    if is_open:  # `replay` sets up its devices first, and loads no file.
+        program_cache.open_cache()
+        open_session(load_text(file.read_text())[0], tmp_path, engine=None)
+    else:
+        load_scheme(str(file), ())
+        program_cache.open_cache()
+    for cache in installed:
+        cache.put("key", b"a program with the weights of the classes")
+    assert bool([*tmp_path.glob("diamondc/programs/*")]) == (not block)
 
 
 def test_a_folder_that_others_can_write_is_refused(installed, tmp_path):
