@@ -41,12 +41,14 @@ class BuiltTask(NamedTuple):
             model.
         describe_weights: Returns a digest of the initial weights, which several
             processes compare because each may have built its own.
+        inputs: What the run's `inputs.json` must keep of the model, for inference.
     """
 
     task: Task
     parts: UserParts
     files: Mapping[str, bytes] = {}
     describe_weights: Callable[[], Mapping[str, str]] = dict
+    inputs: Mapping[str, Any] = {}
 
 
 def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
@@ -101,6 +103,7 @@ def build_task(
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
     task = start_model(parts.make_task(scheme, *examples), parts.model, scheme, options)
     files = front_ends.collect_model_files(parts.model)
+    modes = front_ends.collect_modes(parts.model)
     return BuiltTask(
-        task, parts, files, lambda: front_ends.describe_weights(parts.model)
+        task, parts, files, lambda: front_ends.describe_weights(parts.model), modes
     )

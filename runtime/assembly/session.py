@@ -236,7 +236,7 @@ def _open_gradients(
     shapes = data.example_shapes()
     has_own_data = FORMS in data.fingerprint.preprocessing
     examples = models.Examples(data, shapes, read_batch, template)
-    task, parts, files, describe_weights = models.build_task(
+    task, parts, files, describe_weights, model_inputs = models.build_task(
         scheme, parts, examples, options, has_own_data
     )
     inputs = {CALL: describe_call(parts.loss, template, shapes)} if has_own_data else {}
@@ -249,7 +249,7 @@ def _open_gradients(
         task,
         student=student,
         user_parts=description,
-        inputs=inputs,
+        inputs={**inputs, **model_inputs},
         has_user_metrics=bool(parts.metrics),
         method=methods.choose_gradients(scheme),
         model_files=files,

@@ -29,10 +29,14 @@ from diamond.dsl.vocabulary.queries.groups import find_group, is_target
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.console.user_warnings import warn_user
+from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.model import ImportedModel
 from diamond.runtime.tasks.user_code.user_parts import UserParts
+
+# A run's `inputs.json` has the modes of a PyTorch module's layers under this key.
+MODES = "modes"
 
 
 def is_torch_module(value: object) -> bool:
@@ -46,6 +50,15 @@ def collect_model_files(model: object) -> Mapping[str, bytes]:
     if isinstance(model, GraphModule):
         return {GRAPH_FILE: format_model(model.graph_model)}
     return model.files if isinstance(model, ImportedModel) else {}
+
+
+def collect_modes(model: object) -> dict[str, Any]:
+    """Returns what `inputs.json` keeps of the modes of a PyTorch module's layers.
+
+    That is nothing if all are training and none is folded (`graphs/torch_modes.py`).
+    """
+    modes = getattr(getattr(model, "graph_model", None), "modes", {})
+    return {MODES: modes} if any(modes.values()) else {}
 
 
 def describe_weights(model: object) -> dict[str, str]:
@@ -185,14 +198,20 @@ def _check_scheme(scheme: Scheme, model: Any) -> None:
 
 
 def convert_for_inference(
-    scheme: Scheme, model: Any, *, has_own_data: bool, has_user_loss: bool
+    scheme: Scheme, model: Any, inputs: Mapping[str, Any], *, has_user_loss: bool
 ) -> GraphModule:
-    """Wraps a PyTorch module so that it takes the examples of `predict`."""
+    """Wraps a PyTorch module so that it takes the examples of `predict`.
+
+    `inputs` is the content of the run's `inputs.json`.
+    """
     from diamond.runtime.hub.torch_parts import convert_module
 
-    has_images = not has_own_data and _has_images(scheme)
     return convert_module(
-        _unwrap(model), 0, has_images=has_images, wants_logits=not has_user_loss
+        _unwrap(model),
+        0,
+        has_images=FORMS not in inputs and _has_images(scheme),
+        wants_logits=not has_user_loss,
+        trained_modes=inputs.get(MODES, {}),
     )
 
 

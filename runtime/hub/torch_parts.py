@@ -7,6 +7,7 @@ values of those that are not arrays, and the arrays' types and shapes. One graph
 all batch sizes, unless the code depends on that size.
 """
 
+import contextlib
 import dataclasses
 import functools
 import inspect
@@ -31,6 +32,7 @@ from diamond.runtime.hub.graphs.interpreter import GATHER, run_graph
 from diamond.runtime.hub.graphs.loss_terms import LossTerms
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.graphs.torch_blocks import find_blocks
+from diamond.runtime.hub.graphs.torch_modes import describe_modes, switch_modes
 from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
 
 # While PyTorch traces, `diamond.gather_batch` is this operator, of which it knows only
@@ -107,11 +109,14 @@ class _Form(NamedTuple):
 class _Traces:
     """The graphs of a PyTorch function, one for each form in which it is called.
 
-    The function takes and returns pytrees, and may use the tensors of `module`.
+    The function takes and returns pytrees, and may use the tensors of `module`. If
+    there are `modes`, the module is switched to them for each trace.
     """
 
-    def __init__(self, module: Any, function: Callable[..., Any]) -> None:
-        self._module, self._function = module, function
+    def __init__(
+        self, module: Any, function: Callable[..., Any], modes: Any = None
+    ) -> None:
+        self._module, self._function, self._modes = module, function, modes
         self._known: list[tuple[_Form, Graph, Any]] = []
 
     def run(self, owner: GraphModule | None, *args: Any) -> Any:
@@ -151,9 +156,14 @@ class _Traces:
             return outputs
 
         inputs = [describe_array(x) for x in arrays]
-        with override_gather(
-            lambda x: torch.ops.diamond.gather_batch(x, form.num_parts)
-        ):
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(
+                override_gather(
+                    lambda x: torch.ops.diamond.gather_batch(x, form.num_parts)
+                )
+            )
+            if self._modes is not None:
+                stack.enter_context(switch_modes(self._module, self._modes))
             graph = tracing.trace(
                 self._module, call, inputs, form.is_training is not False
             )
@@ -223,16 +233,27 @@ def _fill(tree: Any, arrays: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class _LiveModel(GraphModel):
-    """A model whose graphs are traced on demand, from a PyTorch module in memory."""
+    """A model whose graphs are traced on demand, from a PyTorch module in memory.
+
+    Attributes:
+        traces: The graphs that have been traced so far.
+        modes: The result of `describe_modes`, which a run stores for inference.
+    """
 
     traces: _Traces
+    modes: Mapping[str, list[str]]
 
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
         return self.traces.run(module, args, kwargs)
 
 
 def convert_module(
-    source: Any, seed: int, *, has_images: bool, wants_logits: bool
+    source: Any,
+    seed: int,
+    *,
+    has_images: bool,
+    wants_logits: bool,
+    trained_modes: Mapping[str, list[str]] | None = None,
 ) -> GraphModule:
     """Returns an NNX module with copies of a PyTorch module's tensors.
 
@@ -242,6 +263,7 @@ def convert_module(
         has_images: Whether it is called with images whose channels come last.
         wants_logits: Whether to return only the field `logits`, if the module's result
             has such a field.
+        trained_modes: For inference, the modes that its layers had in training.
     """
 
     def call(args: Any, kwargs: Any) -> Any:
@@ -251,9 +273,13 @@ def convert_module(
             return _compute_logits(source, *args)
         return source(*args, **kwargs)
 
-    tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
+    tensors, traces = (
+        tracing.describe_tensors(source),
+        _Traces(source, call, trained_modes),
+    )
     name, blocks = type(source).__name__, find_blocks(source)
-    model = _LiveModel(name, tensors, blocks=blocks, traces=traces)
+    modes = describe_modes(source)
+    model = _LiveModel(name, tensors, blocks=blocks, traces=traces, modes=modes)
     module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
     # A run stores a description of its module that includes this list of layer types,
     # and refuses to resume if the description has changed.

@@ -23,7 +23,6 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data.python.user_arrays import FORMS
 from diamond.runtime.devices import resume_precision
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.hub.front_ends import (
@@ -219,8 +218,8 @@ def build_model(
             config, input_shape, len(tensors["head.bias"]), num_categories=count
         )
     if is_torch_module(model):
-        has_own_data = FORMS in run.read_preprocessing(is_required=False)
+        inputs = run.read_preprocessing(is_required=False)
         model = convert_for_inference(
-            scheme, model, has_own_data=has_own_data, has_user_loss=run.has_user_loss
+            scheme, model, inputs, has_user_loss=run.has_user_loss
         )
     return functionalize(model), unflatten_mapping(tensors, sep=".")

@@ -8,7 +8,8 @@ is converted in these steps:
    the graph would lose, and `torch_state.py` for state that a module keeps in Python.
    `torch_blocks.py` finds the model's repeated blocks, and `loss_terms.py` the sums and
    counts in the graph of a loss. `torch_experts.py` gives a mixture's experts an
-   operator of their own, and `tensor_plan.py` notes how to shard the weights.
+   operator of their own, and `tensor_plan.py` notes how to shard the weights. For
+   inference, `torch_modes.py` first gives the layers the modes that they trained in.
 2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
 3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
    trains like any other.

@@ -14,6 +14,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tasks.optimizers import build_optimizer
 from tests.helpers.imported import write_model
 from tests.helpers.launching import environment
@@ -460,3 +461,47 @@ def test_processes_with_other_weights_are_refused(tmp_path):
     ]
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True)
     assert b"torch.manual_seed" in done.stderr, done.stderr.decode()
+
+
+class Folding(nn.Linear):
+    """Adds its adapter to its weight in `eval()`, as a layer of `loralib` does."""
+
+    def __init__(self):
+        super().__init__(6, 6)
+        self.adapter, self.is_folded = nn.Parameter(torch.eye(6)), False
+
+    def train(self, mode=True):
+        if self.is_folded == mode:
+            self.weight.data += -self.adapter if mode else self.adapter
+            self.is_folded = not mode
+        return super().train(mode)
+
+    def forward(self, x):
+        is_skipped = self.is_folded or getattr(self, "merged", False)
+        return super().forward(x) + (0 if is_skipped else x @ self.adapter.T)
+
+
+@pytest.mark.parametrize("trains_folded", [False, True])
+def test_a_prediction_does_not_depend_on_the_mode_of_the_module(
+    tmp_path, trains_folded
+):
+    net = Net(first=Folding())
+    net.first.train(not trains_folded)
+    data = diamond.dataset(BATCH, batch=8)
+    diamond.run(scheme_of(1), tmp_path, model=net, data=data)
+    trained = copy.deepcopy(net)
+    optimizer = torch.optim.SGD(trained.parameters(), 0.5)
+    x, y = map(torch.tensor, BATCH.values())
+    for _ in range(3):
+        optimizer.zero_grad()
+        F.cross_entropy(trained(x), y).backward()
+        optimizer.step()
+    expected = trained.eval()(x).softmax(1).detach()
+    for mode in (False, True):
+        weight = net.train(mode).first.weight.clone()
+        found = diamond.predict(tmp_path, BATCH["x"], model=net)
+        np.testing.assert_allclose(found["probabilities"], expected, atol=1e-5)
+        assert net.first.is_folded != mode and net.first.weight.equal(weight)
+    net.first.merged = True  # As after `merge_adapter` of `peft`.
+    with pytest.raises(InvalidSchemeError, match="merged in `first`, unlike in train"):
+        diamond.predict(tmp_path, BATCH["x"], model=net)
