@@ -21,7 +21,7 @@ from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.graphs.torch_experts import check_unquantized
-from diamond.runtime.hub.imported.packing import add_packing
+from diamond.runtime.hub.imported.packing import add_packing, check_positions
 from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
 from diamond.runtime.system.notes import as_warning
 
@@ -122,6 +122,7 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     hf.logging.set_verbosity_error()
     config = hf.AutoConfig.from_pretrained(folder, **LOCAL)
+    check_positions(getattr(config.get_text_config(), "rope_parameters", None))
     kind, classes = type(config), sizes.get("classes")
     has_head = re.search("(Sequence|Image)Classification", str(config.architectures))
     has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
