@@ -36,7 +36,6 @@ from diamond.runtime.tables.description import get_digests
 from diamond.runtime.tables.files.cells import widen_as_written
 from diamond.runtime.tables.files.columns import read_numbers, read_strings
 from diamond.runtime.tables.files.digests import hash_file_ends
-from diamond.runtime.tables.files.foreign import ENDINGS
 from diamond.runtime.tables.files.pieces import iter_pieces
 from diamond.runtime.tables.files.reading import Reading
 from diamond.runtime.tables.files.source import RowBlock
@@ -132,11 +131,13 @@ def choose_class_encoding(
 
 
 def _reads_as_format_3(blocks: Sequence[RowBlock]) -> bool:
-    """Returns whether a run must remember that it reads its files as format 3 did."""
-    file = blocks[0].file
-    is_foreign = any(block.file.path.suffix.lower() in ENDINGS for block in blocks)
-    is_affected = is_foreign or bool(file.described)
-    return is_affected and file.rules.misreads_cells and not file.rules.lacks_cohorts
+    """Returns whether a run must remember that it reads its files as format 3 did.
+
+    Any kind of file may be affected, as a CSV file is by a closing row of means. Older
+    runs have the marker of their own format, which implies these rules.
+    """
+    rules = blocks[0].file.rules
+    return rules.misreads_cells and not rules.lacks_cohorts
 
 
 class ExampleReader:

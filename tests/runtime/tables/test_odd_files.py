@@ -11,8 +11,10 @@ import pytest
 from diamond.dsl.vocabulary import Table
 from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
 from diamond.dsl.vocabulary.transforms import Bands
-from diamond.runtime.data.old_formats import FORMAT_3
+from diamond.runtime.assembly.loading import collect_inputs
+from diamond.runtime.data.old_formats import FORMAT_3, find_rules
 from diamond.runtime.failures import DataError
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.regressions.design import Design
 from diamond.runtime.tables.description import apply_description
 from diamond.runtime.tables.files import foreign, foreign_process
@@ -160,6 +162,16 @@ def test_closing_rows_are_named(tables, labels, problem):
         tables.log.append(str(error))
     assert re.search(problem, "\n".join(tables.log))
     assert ("warning" in problem) == ("warning" in tables.log[-1])
+
+
+def test_a_run_that_began_with_a_closing_row_remembers_to_keep_it(tables):
+    tables.write(patient=[*range(40), "Mean"], x=[*X, 1], y=[*Y, 1])
+    data = tables.open("inputs = [x]", rules=FORMAT_3)
+    # The checkpoints of format 3 are gone, so only `inputs.json` tells of it.
+    run = RunDirectory(tables.folder)
+    run.write_inputs(collect_inputs(tables.scheme, data, FORMAT_3))
+    rules = find_rules(run.find_old_format())
+    assert len(tables.open("inputs = [x]", rules=rules).arrays["x"]) == 41
 
 
 def test_ordinary_last_rows_are_not_doubted(tables):
