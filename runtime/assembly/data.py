@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     find_party_axis,
     find_person_column,
     get_partition,
+    is_masked,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
@@ -341,6 +342,7 @@ def _make_opener(
         partition=partition,
         is_private=train.privacy is not None,
         has_persons=find_person_column(scheme) is not None,
+        is_masked=is_masked(scheme),
         rules=rules,
     )
     return _Opener(scheme, options, limits, descriptions)

@@ -45,6 +45,8 @@ class ReadOptions:
             a pretrained transformer, for a session that is never trained.
         has_persons: Whether the training examples of a table are the persons that its
             `group` names, since differential privacy protects those (`persons.py`).
+        is_masked: Whether the sites add up their statistics under masks, so that only
+            the totals over all sites become known.
     """
 
     root: Path = Path()
@@ -61,3 +63,4 @@ class ReadOptions:
     steps: int = Train().steps
     head_labels: tuple[str, ...] = ()
     has_persons: bool = False
+    is_masked: bool = False

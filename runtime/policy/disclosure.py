@@ -174,6 +174,8 @@ def _describe_profile(config: Table, layout: ColumnLayout, masked: str) -> list[
     if names := [*list_measured(layout, config.exposure), *measured]:
         listing = _list_names(names, "column")
         parts.append(f"the rounded mean and spread of {listing}{masked}")
+    if masked and (config.event or layout.has_classes):
+        parts.append(f"the share of any events, or of each of two classes{masked}")
     if labelled:
         listing = _list_names(labelled, "column")
         parts.append(f"the values of {listing}, but none that few rows have")

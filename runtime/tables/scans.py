@@ -146,7 +146,8 @@ class Extras(NamedTuple):
     Attributes:
         gaps: As in `Profile`.
         scales: As in `Profile`. Dates are measured in years. Under masked sums, this
-            has the names of all measured columns, without their numbers.
+            also covers the event and a target of two classes, and a site sends only the
+            names of all measured columns, without their numbers.
         labels: The values of the event, and of each column that `among` tests, in lower
             case. A value that few rows have is left out.
         codes: For any column that is read as numbers but has value labels, as in Stata,

@@ -44,7 +44,7 @@ SENTENCES = {
     "summary_row": "one of the last rows seems to hold totals or means",
     "sheet": "the sheet that was read may be the wrong one",
     "described": "the description of the data has a column that the scheme lacks",
-    "unit": "{} is far from the other sites' together, and may have another unit",
+    "unit": "{} is far from the other sites' together: check its unit or codes",
 }
 
 

@@ -225,16 +225,15 @@ class DescribingLink:
         sums += moments.list_rough_sums(own, rough)
         totals = self._add_up(sums)
         # The coordinator sees no site's moments, and so cannot notice a column in
-        # another unit. Each site therefore compares its own columns with the totals.
+        # another unit, or with swapped codes. Each site therefore compares its own
+        # columns with the totals.
         unlike = dict(moments.find_unlike_columns(layout, sums, totals, rough))
         accepted = select_columns(
             getattr(self._masks.scheme.data, "may_differ", ()), unlike
         )
         for name in (name for name in unlike if name not in accepted):
             self._doubts.append(["unit", name])
-            self._masks.note(
-                as_warning(clean_text(f"this site has {unlike[name]}: check its unit"))
-            )
+            self._masks.note(as_warning(clean_text(f"this site has {unlike[name]}")))
         return moments.put_totals(scans, totals[:num_exact])
 
     def _add_up(self, sums: Sequence[Fraction]) -> list[Fraction]:

@@ -98,11 +98,10 @@ def disclose(table: ScannedTable) -> Scan:
         gaps = measure_gaps(table)
         return make_profile(table, gaps), make_extras(table, gaps)
 
-    key = table.config, table.layout, table.stats, table.reading, table.min_rows
+    settings = table.config, table.layout, table.stats, table.reading, table.min_rows
+    key = settings, table.options.is_masked, Extras._fields
     profile, extras = (
-        load_or_compute(
-            table.options.root, table.blocks, (key, Extras._fields), measure
-        )
+        load_or_compute(table.options.root, table.blocks, key, measure)
         if table.is_large
         else measure()
     )

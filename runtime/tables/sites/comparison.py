@@ -199,7 +199,8 @@ def compare_flows(flows: Sequence[Mapping[str, Any]], config: Table) -> Iterator
     """Yields a line for each site with an unusual share of events or of excluded rows.
 
     These shares reveal what values and scales cannot, such as swapped codes of the
-    event. Masks hide the numbers of events, but not those of the excluded rows.
+    event. Masks hide the numbers of events, but not those of the excluded rows. Each
+    site then compares its own share of events with the total (`profile.py`).
     """
     tested = [*dict.fromkeys(condition.column for condition in config.where)]
     for part, whole, names, text in (
@@ -257,7 +258,8 @@ def make_judge(
             return True
         if is_event and meanings.have_other_event_codes(a.labels, b.labels):
             return True
-        if a.scale and b.scale:
+        # The scale of an event or of two classes is a share, which has no unit.
+        if a.scale and b.scale and not (a.labels and meanings.is_binary(a.scale)):
             return meanings.have_other_units(a.scale, b.scale)
         if a.labels == b.labels or max(len(a.labels), len(b.labels)) > MAX_LABELS:
             return False
@@ -327,7 +329,8 @@ def _compare(
         elsewhere = (by_site[x].labels for x in by_site if x != site)
         alone = own.labels.difference(*elsewhere)
         if winners or own.is_unlike(usual):
-            advice = "" if winners else ": check its unit and its missing values"
+            doubted = "codes" if own.scale and meanings.is_binary(own.scale) else "unit"
+            advice = "" if winners else f": check its {doubted} and its missing values"
             yield Difference(site, name, phrase + advice, is_grave=bool(winners))
         elif alone and not rivals[site] and len(own.labels) <= MAX_LABELS:
             phrase = f"is the only one with {format_labels(alone)} in `{name}`"

@@ -22,6 +22,8 @@ MAX_TRANSLATED = 5
 BINARY_CODES = [{0, 1}, {1, 2}, {-1, 1}]
 # These slopes and shifts convert degrees Celsius to Fahrenheit and to Kelvin.
 FROM_CELSIUS = (1.8, 32.0), (1.0, 273.15)
+# The share of the higher of two codes may differ by this much without a warning.
+MAX_SHARE_GAP = 0.3
 
 
 def have_other_codes(a: Labels, b: Labels, elsewhere: Labels) -> bool:
@@ -93,9 +95,23 @@ def have_other_units(a: Scale, b: Scale) -> bool:
 
 
 def are_far_apart(a: Scale, b: Scale) -> bool:
-    """Returns whether two scales hardly overlap, or one is much wider."""
+    """Returns whether two scales hardly overlap, or one is much wider.
+
+    Two codes such as 0 and 1 always overlap, so their means are compared instead. A
+    site that has swapped them has a mean of 0.8 where the others have 0.2.
+    """
+    if is_binary(a) and is_binary(b) and abs(a[0] - b[0]) > MAX_SHARE_GAP:
+        return True
     narrow, wide = sorted((a[1], b[1]))
     return abs(a[0] - b[0]) > 1.5 * (narrow + wide) or wide > 5 * narrow
+
+
+def is_binary(scale: Scale) -> bool:
+    """Returns whether a scale is that of a column of 0 and 1, or of 1 and 2."""
+    mean, spread = scale
+    share = mean % 1
+    # The tolerance allows for a standard deviation that was rounded to two digits.
+    return 0 < mean < 2 and abs(spread - math.sqrt(share * (1 - share))) < 0.01
 
 
 def _normalize(label: str) -> Value:

@@ -142,7 +142,9 @@ def find_unlike_columns(
             a, b = ([mean, (squares / count) ** 0.5] for count, mean, squares in pair)
             if meanings.have_other_units(a, b) or meanings.are_far_apart(a, b):
                 here, there = ("{:.4g} (sd {:.2g})".format(*x) for x in (a, b))
-                yield name, f"`{name}` as {here}, but the others together as {there}"
+                phrase = f"`{name}` as {here}, but the others together as {there}"
+                doubted = "codes" if meanings.is_binary(a) else "unit"
+                yield name, f"{phrase}: check its {doubted}"
 
 
 def _to_moments(sums: Sequence[Fraction]) -> list[tuple[float, float, float]]:

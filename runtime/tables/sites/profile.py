@@ -36,7 +36,7 @@ from diamond.runtime.tables.scans import (
     list_extras,
     list_measured,
 )
-from diamond.runtime.tables.sites.comparison import MAX_LABELS
+from diamond.runtime.tables.sites.comparison import MAX_LABELS, MIN_FLOW_ROWS
 from diamond.runtime.tables.values import parse_number
 
 TAIL = 0.02  # This share of the values at each end is clipped (winsorized).
@@ -67,6 +67,8 @@ def make_extras(table: ScannedTable, gaps: Mapping[str, int | None]) -> Extras:
         ]
         whole = table._replace(blocks=blocks, split=HeldOutSplit((0,) * len(blocks)))
         scales |= _measure_scales(whole, ranged)
+    if table.options.is_masked:
+        scales = _measure_shares(table) | scales
     labels = {
         name: _list_common(
             table, cohort.blocks if name in tested else table.blocks, name
@@ -83,6 +85,35 @@ def make_extras(table: ScannedTable, gaps: Mapping[str, int | None]) -> Extras:
                 codes[name] = {x: fold_name(words[x]) for x in common if x in words}
     names = *measured, *labelled, config.exposure
     return Extras({x: gaps[x] for x in gaps if x in names}, scales, labels, codes)
+
+
+def _measure_shares(table: ScannedTable) -> dict[str, list[float]]:
+    """Returns the scales of the event and of a target of two classes, read as 0 and 1.
+
+    Such a scale reveals swapped codes. It also tells how many rows have each code, so
+    it is measured only for masked sums, and never leaves the site without its mask.
+    """
+    counts, scales = {}, {}
+    if event := table.config.event:
+        num_events = sum(
+            int(x[~make_held_out_mask(index, block, table.config, table.split)].sum())
+            for index, (block, x) in enumerate(
+                zip(table.blocks, table.iter_events(()), strict=True)
+            )
+        )
+        counts[event] = [table.stats.num_train - num_events, num_events]
+    if len(classes := sorted(table.stats.target_counts)) == 2:
+        counts[table.layout.target] = [count for _, count in classes]
+    for name, pair in counts.items():
+        is_rare = min(pair) < 1 or any(map(table.is_withheld, pair))
+        if sum(pair) >= MIN_FLOW_ROWS and not is_rare:
+            share = pair[1] / sum(pair)
+            scales[name] = _round_scale(share, math.sqrt(share * (1 - share)))
+    return scales
+
+
+def _round_scale(mean: float, spread: float) -> list[float]:
+    return [float(f"{mean:.4g}"), float(f"{spread:.2g}")]
 
 
 def _sample(blocks: Sequence[RowBlock]) -> range:
@@ -189,4 +220,4 @@ def _measure_scale(
     tally.add(name, rows[values != distinct[counts.argmax()]])
     if name in tally.list_small():
         return None
-    return [float(f"{values.mean():.4g}"), float(f"{values.std():.2g}")]
+    return _round_scale(values.mean(), values.std())

@@ -129,7 +129,7 @@ def test_a_site_describes_its_table_by_names_and_numbers_of_rows(consortium, rec
     consortium(MASKED, sites=2, steps=2).train()
     for site, num_rows in enumerate((120, 160)):
         [scan] = (m for m in received[site] if m.kind == protocol.SCAN)
-        _, stats, remarks, profile = scan.header["value"]
+        _, stats, remarks, profile, extras = scan.header["value"]
         wards = [f"w{ward}" for ward in range(2 + site)]
         assert TableStats(*stats) == TableStats(
             num_rows=num_rows,
@@ -142,6 +142,7 @@ def test_a_site_describes_its_table_by_names_and_numbers_of_rows(consortium, rec
             total_weight=0,
         )
         assert (remarks, profile, [*scan.arrays]) == ([[], []], [{}, {}], [])
+        assert not extras[0] and not any(extras[1].values())
 
 
 def test_powersgd_on_weighted_meshes_equals_its_simulation(consortium):

@@ -7,8 +7,10 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.loading import collect_inputs
 from diamond.runtime.data.old_formats import CURRENT
 from diamond.runtime.data.sites.summaries import check_summary
@@ -18,7 +20,8 @@ from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.site.consent import list_names
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.reports.run import report_run
-from diamond.runtime.tables.scans import check_scan
+from diamond.runtime.tables.scans import check_scan, to_scan
+from diamond.runtime.tables.sites import moments
 from diamond.runtime.tables.sites.comparison import compare_sites
 from diamond.runtime.tables.sites.moments import blank_scan, list_rough
 from tests.helpers.cohorts import Tables
@@ -185,6 +188,59 @@ def test_masks_add_up_no_mean_that_too_few_sites_give(tables):
     assert list_rough([full, full, full, withheld]) == ["x", "y", "z"]
 
 
+RARE = np.tile([0, 0, 0, 0, 1], 12)
+LOGISTIC = "partition = files; inputs = [x]"
+
+
+def scan_sites(tables, name, first, second, masked=True, rows=None):
+    """Returns the scans of two sites that differ only in one column."""
+    for site, column in enumerate((first, second)):
+        tables.write(f"t{site}.csv", **BASE | {name: column})
+    study = (LOGISTIC, "logistic { }") if name == "y" else (STUDY, "cox { }")
+    clause = "{ centralization = allreduce(masked = true) }" if masked else "{ }"
+    text = tables.write_scheme(*study).removesuffix("{ }") + clause
+    policies = [Policy(rows=rows)] if rows else []
+    data = open_scheme_data(load_text(text)[0], tables.folder, policies=policies)
+    return data.fingerprint.scans
+
+
+def compare_with_totals(scans):
+    """Returns what site 1 finds, which sees only its own sums and the totals."""
+    rough, layout = list_rough([*map(blank_scan, scans.values())]), to_scan(scans[0])[0]
+    sums = [
+        moments.list_sums(x, layout) + moments.list_rough_sums(x, rough)
+        for x in scans.values()
+    ]
+    totals = [a + b for a, b in zip(*sums, strict=True)]
+    return dict(moments.find_unlike_columns(layout, sums[1], totals, rough))
+
+
+@pytest.mark.parametrize("name", ["e", "y", "x"])
+def test_swapped_codes_are_noticed_under_masks(tables, name):
+    scans = scan_sites(tables, name, RARE, 1 - RARE)
+    phrase = "0.8 (sd 0.4), but the others together as 0.2 (sd 0.4): check its codes"
+    assert compare_with_totals(scans) == {name: f"`{name}` as {phrase}"}
+    assert not any(blank_scan(scans[1]).extras.scales.values())
+    grave, [mild] = compare_sites(scans, None, print)  # As in a simulation.
+    assert not grave and mild.column == name and "check its codes" in mild.phrase
+    assert not compare_with_totals(scan_sites(tables, name, RARE, RARE | RARE[::-1]))
+
+
+def test_swapped_value_labels_stop_a_masked_run(tables, in_process):
+    for site, words in enumerate((["alive", "dead"], ["dead", "alive"])):
+        labels = {"e": dict(enumerate(words))}
+        write(tables.folder / f"t{site}.dta", BASE, variable_value_labels=labels)
+    scans = tables.open(STUDY + "event_class = 1", "cox { }").fingerprint.scans
+    grave, _ = compare_sites({k: blank_scan(x) for k, x in scans.items()}, None, print)
+    assert [each.column for each in grave] == ["e"]
+
+
+@pytest.mark.parametrize(("masked", "rows"), [(False, None), (True, 13)])
+def test_a_share_is_sent_only_under_masks_and_within_the_policy(tables, masked, rows):
+    scans = scan_sites(tables, "e", RARE, E, masked, rows)
+    assert ["e" in to_scan(x).extras.scales for x in scans.values()] == [False, masked]
+
+
 def test_a_scan_without_extras_still_guards_its_units(tables):
     def scan(**own):
         scans = open_sites(tables, {}, own, "event_class = 1").fingerprint.scans
@@ -333,19 +389,22 @@ def test_a_served_study_reports_its_doubts_without_values(tmp_path, monkeypatch,
 
 @pytest.mark.slow
 def test_masked_sites_compare_their_units(tmp_path, monkeypatch, fp64):
-    tables = [{"z": Z}, {"z": Z}, {"z": Z, "y": BASE["y"] * 24}]
+    usual = {"z": np.tile(Z, 2), "e": np.tile(RARE, 2)}
+    usual |= {name: np.tile(BASE[name], 2) for name in "xy"}
+    tables = [usual, usual | {"e": 1 - usual["e"]}, usual | {"y": usual["y"] * 24}]
     masked = "centralization = allreduce(masked = true)"
     settings = f"{WITHIN}; group = x"
     study = make_study(tmp_path, monkeypatch, tables, "cox { }", settings, masked)
     study.train(Policy(rows=1))
     warnings = "\n".join(report_run(study.run_dir).warnings)
     assert "At site 2, `y` is far from" in warnings
+    assert "At site 1, `e` is far from" in warnings
     assert "`z`" not in warnings
     assert "the rows of one 'x' as independent" in warnings
     record = json.loads((study.run_dir / "sites" / "record.json").read_text())
     assert record["scans"]["2"][3:] == [
         [{}, {}],
-        [{}, {"x": [], "y": [], "z": []}, {"e": ["0", "1"]}, {}],
+        [{}, {"e": [], "x": [], "y": [], "z": []}, {"e": ["0", "1"]}, {}],
     ]
 
 
