@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.dsl.check.pretrained_files import advise_download
+from diamond.dsl.check.stacked_groups import MAX_COMPARED, check_stacked_groups
 from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, SchemePath
 from diamond.dsl.legality.layers import find_layer_problem
@@ -37,10 +38,6 @@ from diamond.dsl.vocabulary.queries.groups import is_target
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
-
-# The folder is not trusted, so only this many blocks, and layers in each, are compared
-# with LoRA's targets. A run compares all of them.
-_MAX_COMPARED = 256
 
 
 class _Blocks(NamedTuple):
@@ -134,7 +131,7 @@ def _read_blocks(file: Path) -> _Blocks | None:
             blocks = json.loads(file.read_bytes()).get("blocks", {})
             # The folder is not trusted, and its texts are printed.
             path, why = (ascii(blocks.get(x, ""))[1:-1] for x in ("path", "obstacle"))
-            layers = [str(x)[:200] for x in blocks.get("layers", [])]
+            layers = [ascii(x)[1:-1][:200] for x in blocks.get("layers", [])]
             count, arrays = (int(blocks.get(x, 0)) for x in ("count", "arrays"))
             return _Blocks(count, path[:200], why[:200], layers, arrays)
     return None
@@ -143,8 +140,8 @@ def _read_blocks(file: Path) -> _Blocks | None:
 def _find_adapter_obstacle(scheme: Scheme, blocks: _Blocks) -> str:
     """Returns the obstacle of blocks that LoRA adapts differently, or else ""."""
     targets = scheme.train.adapt.targets if scheme.train.adapt else ()
-    indices = range(min(blocks.number, _MAX_COMPARED))
-    for layer in blocks.layers[:_MAX_COMPARED] if targets else ():
+    indices = range(min(blocks.number, MAX_COMPARED))
+    for layer in blocks.layers[:MAX_COMPARED] if targets else ():
         if len({is_target(f"{blocks.path}/{i}/{layer}", targets) for i in indices}) > 1:
             return "the `targets` of `lora` differ from block to block"
     return ""
@@ -166,6 +163,8 @@ def _check_blocks(scheme: Scheme, name: str, blocks: _Blocks) -> Iterator[Findin
             yield report_uncut(axis, obstacle)
             continue
         yield from check_unsharded(scheme, axis)
+        names = [f"{layer}weight" for layer in blocks.layers[:MAX_COMPARED]]
+        yield from check_stacked_groups(scheme, blocks.path, count, names)
         errors = list(check_depth(axis, pipeline, count, ""))
         # Only the mesh engine needs unequal stages to be listed, and sends a single
         # array. So these are warnings for a scheme that could also run on hosts.

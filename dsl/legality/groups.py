@@ -105,3 +105,23 @@ def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
     if freezes and all(find_group(train, path).frozen for path in paths):
         advice = "leave some out of the frozen groups"
         yield Finding("D156", "all parameters are frozen", GROUPS, help=advice)
+
+
+def check_stack(
+    train: Train, path: str, name: str, groups: Sequence[Group]
+) -> Iterator[Finding]:
+    """Requires the blocks of a pipeline to differ in no more than a parameter's `rate`.
+
+    `path` is that of the list of blocks, `name` is that of the parameter within a
+    block, and `groups` has its group in each block.
+    """
+    ways = [(group.frozen, group.optimizer, group.anew) for group in groups]
+    if any(way != ways[0] for way in ways):
+        yield Finding(
+            "D156",
+            f"`pipeline` keeps `{path}/*/{name}` in one array, so blocks cannot "
+            "differ in `frozen`, `optimizer`, `anew` or `targets`",
+            GROUPS if train.groups else ("train", "adapt"),
+            help="give blocks their own `rate`: at 0, they stay as they are",
+            is_unbuilt=True,
+        )

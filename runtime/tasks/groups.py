@@ -30,8 +30,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_bloc
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Params, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.legality.finding import Finding, format_names, raise_findings
-from diamond.dsl.legality.groups import GROUPS, check_group_paths
+from diamond.dsl.legality.finding import format_names, raise_findings
+from diamond.dsl.legality.groups import check_group_paths, check_stack
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.dsl.vocabulary.training import Call, Group, Train
@@ -75,16 +75,7 @@ class ParamGroups:
     def _add_stack(self, at: str, name: str, order: list[int]) -> None:
         groups = [self._groups[f"{at}/{index}/{name}"][0] for index in order]
         self._groups[f"{at}/{name}"] = groups
-        if len({(self._label(group), group.anew) for group in groups}) > 1:
-            finding = Finding(
-                "D156",
-                f"`pipeline` keeps `{at}/*/{name}` in one array, so blocks cannot "
-                "differ in `frozen`, `optimizer`, `anew` or `targets`",
-                GROUPS if self._train.groups else ("train", "adapt"),
-                help="give blocks their own `rate`: at 0, they stay as they are",
-                is_unbuilt=True,
-            )
-            raise_findings([finding])
+        raise_findings(check_stack(self._train, at, name, groups))
 
     def _label(self, group: Group) -> int:
         """Returns the key under which the state of a group's optimizer is kept.

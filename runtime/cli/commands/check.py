@@ -51,6 +51,7 @@ def check(
         from diamond.dsl.check.imported import check_imported_files
         from diamond.dsl.check.pretrained_files import check_pretrained_files
         from diamond.dsl.check.site_data import is_site_data, read_site_data
+        from diamond.dsl.check.stacked_groups import check_transformer_groups
         from diamond.dsl.diagnostics.render import to_json
         from diamond.dsl.load import load_source
         from diamond.dsl.syntax.source_file import read_source
@@ -77,6 +78,7 @@ def check(
             for find_missing in (check_imported_files, check_pretrained_files):
                 missing = find_missing(scheme, Path(file).parent)
                 warnings += tuple(map(source_map.locate, missing))
+            warnings += tuple(map(source_map.locate, check_transformer_groups(scheme)))
             results.append((warnings + violations, file_source))
     exit_code = max((get_exit_code(found) for found, _ in results), default=0)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.

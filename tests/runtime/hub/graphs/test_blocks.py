@@ -127,6 +127,16 @@ def test_check_passes_what_the_blocks_allow(tmp_path):
     assert not list(check_imported_files(scheme, tmp_path))
 
 
+def test_check_names_groups_that_freeze_only_some_blocks(tmp_path):
+    write_deep_model(tmp_path / "base", make_model())
+    train = 'groups = [group(paths = ["body/layers/0/*"], frozen = true)]'
+    scheme, _ = load_text(write_scheme(pipeline(), train))
+    [finding] = check_imported_files(scheme, tmp_path)
+    assert "`diamondc run` will refuse" in finding.message
+    with pytest.raises(Exception, match="in one array"):
+        diamond.compile(scheme, root=tmp_path)
+
+
 def test_only_stages_on_hosts_and_offloading_pass_several_arrays_on(tmp_path):
     model = make_model()
     # In place of its mask, each block reads the activation of the block before it. The
