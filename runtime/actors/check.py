@@ -10,11 +10,35 @@ checks this before it starts any process.
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries import members
-from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import find_size_problem
+
+
+def check_host_count(scheme: Scheme, num_hosts: int, condition: str = "") -> None:
+    """Raises `SetupError` unless `--hosts` counts a scheme's replicas or its stages.
+
+    `condition` begins the reason, for a command that allows other counts in other uses.
+    """
+    hosted = find_hosted_pipeline(scheme)
+    axes = hosted.axes if hosted else scheme.mesh[:1]
+    if axes and num_hosts in (axes[0].size, hosted and hosted.num_hosts):
+        return
+    need = "each replica of the outermost axis needs one host"
+    if hosted is not None:
+        need = f"each stage needs one host, so pass --hosts {hosted.num_hosts}"
+        if len(axes) > 1:
+            need += f", or {hosted.num_replicas} for a whole pipeline on each host"
+        else:
+            need += f", or change the stages with --set mesh.{hosted.axis.name}=N"
+    elif axes:
+        need += f", so pass --hosts {axes[0].size}"
+    sizes = ", ".join(f"{axis.name} = {axis.size}" for axis in axes) or "no axis"
+    raise SetupError(
+        f"--hosts {num_hosts}, but the mesh has {sizes}: {condition}{need}"
+    )
 
 
 def check_scheme(scheme: Scheme, min_members: int) -> None:

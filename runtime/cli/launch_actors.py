@@ -16,6 +16,7 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import count_member_devices
+from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.actors.transports.processes import ProcessTransport
@@ -82,23 +83,8 @@ def _find_stages(
                 "directory that all hosts share, or use the mesh engine"
             )
         return hosted
-    if scheme.mesh and scheme.mesh[0].size == num_hosts:
-        return None
-    sizes = [
-        f"{axis.name} = {axis.size}"
-        for axis in (hosted.axes if hosted else scheme.mesh[:1])
-    ]
-    need = "each replica of the outermost axis needs one host"
-    if hosted is not None:
-        need = f"each stage needs one host, so pass --hosts {hosted.num_hosts}"
-        if len(hosted.axes) > 1:
-            need += f", or {hosted.num_replicas} for a whole pipeline on each host"
-        else:
-            need += f", or change the stages with --set mesh.{hosted.axis.name}=N"
-    raise SetupError(
-        f"--hosts {num_hosts}, but the mesh has {', '.join(sizes) or 'no axis'}: with "
-        f"--engine actors {need}"
-    )
+    check_host_count(scheme, num_hosts, "with --engine actors ")
+    return None
 
 
 def _make_transport(

@@ -61,6 +61,14 @@ if TYPE_CHECKING:
     metavar="N",
     help="Check this site's data as `join` would, and show what would leave it.",
 )
+@click.option(
+    "--hosts",
+    "num_hosts",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="With --site, the number of sites as `serve --hosts` counts them; by default, "
+    "the size of the outermost axis.",
+)
 @options.data_root
 @options.overrides
 @options.policy
@@ -74,6 +82,7 @@ def explain(
     overrides: tuple[str, ...],
     output_format: str,
     site: int | None,
+    num_hosts: int | None,
     policy_file: str | None,
     descriptions: Descriptions | None,
     data_root: str | None,
@@ -103,6 +112,8 @@ def explain(
     With --site, the command sees only that site's rows, so it fails if they all have
     the same class, even where `join` would work.
     """
+    if num_hosts and site is None:
+        raise click.UsageError("--hosts counts the sites of a served run: add --site N")
     if re.fullmatch(r"D\d{3}", file):
         if certify or num_devices or overrides or policy_file or site is not None:
             raise click.UsageError(f"`explain {file}` takes no option except --format")
@@ -115,7 +126,7 @@ def explain(
             raise click.UsageError(
                 "--site reads the site's own files: omit --data-root"
             )
-        _explain_site(file, overrides, site, policy_file, descriptions)
+        _explain_site(file, overrides, site, num_hosts, policy_file, descriptions)
         return
     if descriptions:
         raise click.UsageError("--site-data is one site's: add --site N")
@@ -238,6 +249,7 @@ def _explain_site(
     file: str,
     overrides: tuple[str, ...],
     site: int,
+    num_hosts: int | None,
     policy_file: str | None,
     descriptions: Descriptions | None,
 ) -> None:
@@ -247,7 +259,9 @@ def _explain_site(
         from diamond.runtime.federation.site.rehearsal import rehearse_site
     policies = key_by_ledger(policy, policy_file)
     with source_map.locate_errors():
-        click.echo(rehearse_site(scheme, site, policies, print_note, descriptions))
+        click.echo(
+            rehearse_site(scheme, site, policies, print_note, descriptions, num_hosts)
+        )
 
 
 def _build_json_report(

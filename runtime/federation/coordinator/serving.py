@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.runtime.actors.check import find_invalid_size
+from diamond.runtime.actors.check import check_host_count, find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
@@ -53,17 +53,8 @@ def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any
         SetupError: If `num_hosts` counts neither its replicas nor its stages.
     """
     hosted = find_served_pipeline(scheme, num_hosts)
-    if scheme.mesh and not hosted and num_hosts not in (None, scheme.mesh[0].size):
-        advice = "omit it"
-        if inner := _find_inner_pipeline(scheme):
-            advice = (
-                f"pass --hosts {inner.num_hosts} for a site for each stage, or "
-                f"{inner.num_replicas} for a whole pipeline at each site"
-            )
-        raise _refuse_hosts(scheme, num_hosts, advice)
-    if hosted and num_hosts not in (None, hosted.num_hosts):
-        advice = f"omit it, or change the stages with --set mesh.{hosted.axis.name}=N"
-        raise _refuse_hosts(scheme, num_hosts, advice)
+    if scheme.mesh and num_hosts is not None:
+        check_host_count(scheme, num_hosts)
     check_site_scheme(scheme, num_hosts)
     return StageServing(hosted) if hosted else ReplicaServing(scheme)
 
@@ -287,11 +278,6 @@ def _find_inner_pipeline(scheme: Scheme) -> HostedPipeline | None:
     """Returns the pipeline that lies just inside an outermost axis of replicas."""
     hosted = find_hosted_pipeline(scheme)
     return hosted if hosted and len(hosted.axes) > 1 else None
-
-
-def _refuse_hosts(scheme: Scheme, num_hosts: int | None, advice: str) -> SetupError:
-    sizes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
-    return SetupError(f"--hosts {num_hosts}, but the mesh has {sizes}: {advice}")
 
 
 def _refuse_other_roles(run_dir: Path) -> SetupError:

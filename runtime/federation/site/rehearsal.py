@@ -12,6 +12,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.explain import describe_reading
 from diamond.runtime.failures import SetupError
@@ -31,17 +32,22 @@ def rehearse_site(
     own: Mapping[Path, Policy],
     note: LogFn,
     descriptions: Descriptions | None = None,
+    num_hosts: int | None = None,
 ) -> str:
     """Returns the text that `join` would show in the current directory.
 
     If `join` would refuse the data or the scheme, this raises the same error.
+    `num_hosts` is the `--hosts` with which the coordinator will serve the scheme.
     """
-    check_site_scheme(scheme)
-    if site >= (num_sites := scheme.mesh[0].size):
+    if scheme.mesh and num_hosts is not None:
+        check_host_count(scheme, num_hosts)
+    check_site_scheme(scheme, num_hosts, has_policy=bool(own))
+    hosted = find_served_pipeline(scheme, num_hosts)
+    if site >= (num_sites := hosted.num_hosts if hosted else scheme.mesh[0].size):
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
-    if hosted := find_served_pipeline(scheme):
+    if hosted:
         if site > 0:  # What it sends depends on the data, which only site 0 has.
-            return describe_study(scheme, site, "the scheme", None)
+            return describe_study(scheme, site, "the scheme", None, (), num_hosts)
         run = RunDirectory(Path())  # Nothing is read from it or written to it.
         stages = plan_stages(hosted, Path(), run, None, note, descriptions=descriptions)
         return describe_study(scheme, site, "the scheme", (stages.session.data, stages))

@@ -371,7 +371,7 @@ def test_a_pipeline_inside_replicas_stays_within_each_site_without_hosts(tmp_pat
     assert [serving.num_sites for serving in servings] == [2, 2, 4]
     assert "serve with --hosts 4" in servings[0].describe_roles()
     assert "the sites 0 to 1, 2 to 3" in servings[2].describe_roles()
-    with pytest.raises(SetupError, match="--hosts 4 for a site for each stage, or 2"):
+    with pytest.raises(SetupError, match="pass --hosts 4, or 2 for a whole pipeline"):
         choose_serving(scheme, 3)
 
     # A run keeps its roles once it has a checkpoint.
