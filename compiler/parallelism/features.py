@@ -7,7 +7,8 @@ and the matching rows A_k of the first layer's kernel:
     dA_k = x_k^T dh               each device updates its rows locally
 
 Later layers and the loss are replicated. They all start from the same sum, so they stay
-bitwise identical without any gradient communication.
+equal without any gradient communication: bit for bit on like devices, which for CPUs
+means equally many cores.
 
 An example is split into N contiguous, equal parts along its first dim before it is
 flattened. Images are therefore split by rows.

@@ -5,7 +5,8 @@ or replaced. The log records this (see `journal` for the event names), and is ch
 two independent ways:
 
 - `replay_compiled` feeds the logged inputs to a new coordinator. Coordinators are
-  deterministic, so the members repeat the same compiled steps, bit for bit.
+  deterministic, so the members repeat the same compiled steps. On equally many CPU
+  cores, those give the same bits.
 - `replay_reference` applies the logged decisions in the reference engine, a NumPy
   implementation that shares no code with the coordinator.
 """

@@ -15,7 +15,7 @@ Under `launch --engine actors`, the races are real. A server treats gradients as
 may update them.
 
 Cost: one mean of the gradients per step; T copies of the parameters in memory. A seed
-determines the simulated races, so runs are reproducible to the last bit.
+determines the simulated races, so every run has the same ones.
 
 Special cases: `max_staleness = 0` is `synchronous`.
 

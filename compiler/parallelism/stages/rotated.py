@@ -41,7 +41,7 @@ Gradients have no mean worth sending. They form one group with w = 1 and m = 0, 
 zero gradient of padding arrives as zero.
 
 The codec has no state and draws no random numbers. A message thus decodes by itself,
-and a resumed run is the same in every bit.
+and a checkpoint needs nothing for it.
 
 Cost: `bits` bits per value and 1 byte per token. The statistics add 6 D bytes to a
 message of activations, and D bytes to one of gradients. With 4 bits and 256 tokens,

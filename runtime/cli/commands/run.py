@@ -97,10 +97,10 @@ def run(
     """Train a scheme, or continue an earlier run.
 
     The state is saved at the end, and at the interval train.checkpoint. The same
-    command continues from the last checkpoint, on CPUs bit for bit. Ctrl-C, SIGTERM,
-    SIGHUP (a closed terminal) and SIGUSR1 save and stop, with an exit code of 128 plus
-    the signal's number; a second signal exits immediately. With --format json, a run
-    that fails or is stopped writes nothing to stdout.
+    command continues from the last checkpoint, bit for bit on equally many CPU cores.
+    Ctrl-C, SIGTERM, SIGHUP (a closed terminal) and SIGUSR1 save and stop, with an exit
+    code of 128 plus the signal's number; a second signal exits immediately. With
+    --format json, a run that fails or is stopped writes nothing to stdout.
 
     Several processes train one scheme if each has --coordinator, --num-processes and
     --process-id, or if a scheduler has started them. They share the run directory, and

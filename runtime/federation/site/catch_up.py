@@ -4,8 +4,8 @@ The *means* are the results of an exchange that all sites get alike. The site ru
 same compiled steps as the others did, but skips the gradients where it can. Wherever a
 step would communicate with other sites, as in an all-reduce, the site uses the result
 that the coordinator has stored. The state that sites have in common follows from those
-results alone, and so comes out the same in every bit. Nothing that the site computes on
-the way is sent. `coordinator/mean_log.py` is the coordinator's side.
+results alone, and so comes out as if the site had taken part. Nothing that the site
+computes on the way is sent. `coordinator/mean_log.py` is the coordinator's side.
 
 The means arrive in *laps*, each of which brings the site up to the latest exchange at
 that time. A *history* is a random name that is drawn whenever training starts or
