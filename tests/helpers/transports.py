@@ -1,6 +1,7 @@
 """Talks to echoing members, and starts Ray clusters on loopback."""
 
 import contextlib
+import json
 import os
 import secrets
 import signal
@@ -108,12 +109,14 @@ class RayCluster:
         head = ["--head", f"--port={port}", f"--temp-dir={self._folder}"]
         self._start(*head, "--num-cpus=0", "--include-dashboard=false")
 
-    def add_node(self, *options):
-        """Starts a node, and returns its session."""
-        return self._start(f"--address={self.address}", *options)
+    def add_node(self, *options, **resources):
+        """Starts a node with custom `resources`, and returns its session."""
+        return self._start(f"--address={self.address}", *options, **resources)
 
-    def _start(self, *options):
+    def _start(self, *options, **resources):
         command = [sys.executable, "-c", RAY, "start", *options]
+        # A node that found TPUs would ask Google's metadata server about them.
+        command += [f"--resources={json.dumps({'TPU': 0, **resources})}"]
         command += ["--node-ip-address=127.0.0.1", "--object-store-memory=300000000"]
         command += ["--min-worker-port=0", "--max-worker-port=0"]
         environment = {**os.environ, "RAY_AUTH_MODE": self._auth_mode}

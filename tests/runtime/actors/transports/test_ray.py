@@ -45,8 +45,8 @@ def test_a_lost_actor_takes_its_member_with_it_and_frees_its_node(cluster, numbe
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
-    notes, options = [], ["--num-cpus=1", f'--resources={{"{number.name}": 1}}']
-    node = cluster.add_node(*options)
+    notes, resources = [], {number.name: 1}
+    node = cluster.add_node("--num-cpus=1", **resources)
     with cluster.make_transport(
         8, resources={number.name: 1}, note=notes.append
     ) as transport:
@@ -56,7 +56,7 @@ def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
         transport.start(1)
         told = f"member 1 is waiting for a node: it needs CPU=1,{number.name}=1"
         wait_until(lambda: told in notes[-1])
-        other = cluster.add_node(*options)
+        other = cluster.add_node("--num-cpus=1", **resources)
         assert os.getsid(hear(transport)[1].header["pid"]) == other
 
 
