@@ -2,9 +2,9 @@
 
 Start reading at `serve_sites` in `serve.py`, which takes a run through these stages:
 
-1. `reception.py` greets each site, and gathers the descriptions of the sites' data. It
-   also checks and decodes every later message. `doubts.py` warns of what may be wrong
-   with the sites' tables.
+1. `reception.py` greets each site, and checks and decodes all its messages. `guest.py`
+   has the state of one connection. `questions.py` gathers the descriptions of the
+   sites' data, and `doubts.py` warns of what may be wrong with their tables.
 2. `transport.py` connects the sites to the `RoundCoordinator` of `actors/rounds/`,
    which leads the rounds. `backlog.py` holds the uploads of the faster sites, and
    `mean_log.py` keeps the latest means, from which a returning site catches up.

@@ -18,7 +18,8 @@ from diamond.runtime.actors.messages import Array, Message, is_count
 from diamond.runtime.actors.rounds.witnesses import take_medians
 from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore

@@ -31,8 +31,9 @@ from diamond.runtime.actors.transports.interface import Delivery, LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.checkpoint_timer import CheckpointTimer
 from diamond.runtime.federation.coordinator.evaluations import OpenEvaluations
+from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.mean_log import MeanLog, Position
-from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import (
     EXPECT_READY,
     Expected,

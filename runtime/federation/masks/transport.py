@@ -16,7 +16,7 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Measured
 from diamond.runtime.actors.rounds.protocol import Done, Instruct, Instruction
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.coordinator.reception import Guest
+from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.transport import SiteTransport, _Member
 from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums

@@ -22,8 +22,9 @@ from diamond.runtime.actors.messages import DTYPES, Array, Layouts, Message, is_
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.handover import AWAY_SECONDS
-from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL

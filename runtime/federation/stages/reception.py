@@ -10,12 +10,54 @@ from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds.protocol import Contribute
 from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.federation.coordinator import changes
-from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.questions import Questions
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.stages.batches import check_description
 
 
+class StageQuestions(Questions):
+    """`Questions` that are answered as soon as site 0 has described its data."""
+
+    def _take_value(
+        self, guest: Guest, kind: str, value: Any, mark: str, port: int
+    ) -> None:
+        if guest.site > 0:
+            if value is not None:
+                raise ValueError("described data, which only site 0 has")
+            return
+        check_description(value)
+        if self._answers.get(kind, [value])[0] == value:
+            return
+        if self._record.saved:
+            raise ValueError(
+                "has other data than the run began with: restore it, or have the "
+                "coordinator start anew in another directory with --out"
+            )
+        self._record.restart()
+        self._save_record()
+        cause = f"site {self._label(0)} {changes.CHANGED}"
+        raise changes.RestartError(cause, port)
+
+    def _note_missing(self, kind: str) -> None:
+        # Only the first site to answer causes the note, so that it stands once.
+        answered = self._values[kind]
+        if kind not in self._answers and len(answered) == 1 and 0 not in answered:
+            self._note(f"waiting for site {self._label(0)}, which has the data")
+
+    def _close_question(self, kind: str) -> bool:
+        if 0 not in self._values[kind]:
+            return False
+        self._answers[kind] = [self._values[kind][0], *[None] * (self._num_sites - 1)]
+        self._record.gathered = self._answers
+        self._save_record()
+        return True
+
+
 class StageReception(Reception):
-    """A `Reception` that answers as soon as site 0 has described its data."""
+    """A `Reception` for sites that are stages."""
+
+    questions_class = StageQuestions
 
     @staticmethod
     def check_numbers(message: Message) -> None:
@@ -24,35 +66,3 @@ class StageReception(Reception):
         # for the other replicas may be on its way before that has happened.
         if not isinstance(message, Post | Contribute):
             Reception.check_numbers(message)
-
-    def _take_value(self, guest: Guest, kind: str, value: Any, mark: str) -> None:
-        if guest.site > 0:
-            if value is not None:
-                raise ValueError("described data, which only site 0 has")
-            return
-        check_description(value)
-        if self._answers.get(kind, [value])[0] == value:
-            return
-        if self.record.saved:
-            raise ValueError(
-                "has other data than the run began with: restore it, or have the "
-                "coordinator start anew in another directory with --out"
-            )
-        self.record.restart()
-        self.save_record()
-        cause = f"site {self.label(0)} {changes.CHANGED}"
-        raise changes.RestartError(cause, self.hub.port)
-
-    def _note_missing(self, kind: str) -> None:
-        # Only the first site to answer causes the note, so that it stands once.
-        answered = self._values[kind]
-        if kind not in self._answers and len(answered) == 1 and 0 not in answered:
-            self.note(f"waiting for site {self.label(0)}, which has the data")
-
-    def _close_question(self, kind: str) -> bool:
-        if 0 not in self._values[kind]:
-            return False
-        self._answers[kind] = [self._values[kind][0], *[None] * (self._num_sites - 1)]
-        self.record.gathered = self._answers
-        self.save_record()
-        return True

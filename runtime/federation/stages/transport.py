@@ -34,7 +34,8 @@ from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.actors.transports.interface import Delivery, LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.checkpoint_timer import CheckpointTimer
-from diamond.runtime.federation.coordinator.reception import Guest, Reception
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import EXPECT_READY, Expected, accept_any
 from diamond.runtime.federation.stages.exchanges import ExchangeAllowance
 from diamond.runtime.federation.stages.posts import Allowance

@@ -15,7 +15,7 @@ from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.federation.coordinator import reception
+from diamond.runtime.federation.coordinator import questions
 from diamond.runtime.federation.coordinator.mean_log import MeanLog
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
@@ -229,7 +229,7 @@ def test_a_site_rejoins_with_the_common_state_and_no_optimizer(
 def test_the_best_model_comes_from_a_site_that_is_away_at_the_end(
     consortium, monkeypatch
 ):
-    for module in (coordinator, reception):
+    for module in (coordinator, questions):
         monkeypatch.setattr(module, "STARTUP_GRACE_SECONDS", 0.1)
     # Step 8 has the lowest loss, and site 1 joins only after it.
     rules = "evaluate = 4; keep = best"

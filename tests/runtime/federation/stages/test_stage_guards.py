@@ -33,7 +33,7 @@ from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.data import compact
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.federation.coordinator.reception import Guest
+from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.serving import choose_serving, recall_hosts
 from diamond.runtime.federation.protocol import PolicyError, SiteDone, SiteReady
 from diamond.runtime.federation.record import Record

@@ -1,0 +1,42 @@
+"""Holds what the coordinator knows of one connection of a site."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from diamond.runtime.actors.transports.interface import LossReason
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import (
+    Expectations,
+    Expected,
+    accept_any,
+)
+
+_EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
+
+
+@dataclass
+class Guest:
+    """One connection of a site.
+
+    Attributes:
+        connection: The number that the `Hub`, the listening port, gave the connection.
+        site: The site's index, as its certificate shows it.
+        owed: The messages that the site may send next.
+        awaits: The kind of the question whose answer the site waits for, if any.
+        saved: The `[step, history]` of each of the site's checkpoints. A history is a
+            random name that is drawn whenever training starts or resumes, and tells
+            apart two checkpoints of one step. This is None until the site is ready to
+            train.
+        dropped_for: Why it was dropped, after which its messages are ignored.
+        warnings: The warnings about the site's data, which go out with each answer.
+        offer: The site's latest public keys for the masks of the rounds.
+    """
+
+    connection: int
+    site: int
+    owed: Expectations = field(default_factory=lambda: Expectations(_EXPECT_HELLO))
+    awaits: str | None = None
+    saved: list[list[Any]] | None = None
+    dropped_for: LossReason = ""
+    warnings: list[str] = field(default_factory=list)
+    offer: list[str] = field(default_factory=list)
