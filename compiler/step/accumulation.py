@@ -3,6 +3,10 @@
 Accumulation splits a device's batch into K microbatches and averages their gradients in
 a `scan`. Only one microbatch's activations are live at a time, but any collectives in
 the gradient computation run K times.
+
+A CPU also accumulates without being asked, over *tiles* of a large microbatch. The
+activations of a tile are read again while the processor's cache still holds many of
+them, which saves about a tenth of a narrow transformer's step.
 """
 
 from collections.abc import Callable
@@ -10,10 +14,20 @@ from typing import Any, NamedTuple
 
 import jax
 
+from diamond.compiler.compat import is_traced_for_cpu
+from diamond.compiler.cores import count_cores
 from diamond.compiler.step.model_variables import Variables
 from diamond.compiler.step.task import Batch, Metrics, Params, make_zeros
 
 LossWithAux = tuple[jax.Array, tuple[Metrics, Variables]]
+# A tile has at least this many tokens for each core. With fewer, the matrix products
+# get slower, and adding up the tiles' gradients takes more than the cache saves.
+TILE_TOKENS = 512
+# A microbatch of fewer tiles gains too little to pay for compiling the loop.
+MIN_TILES = 4
+# In a wider model, the matrix products take nearly all the time, wherever their
+# operands lie.
+MAX_TILED_WIDTH = 256
 
 
 class GradientResult(NamedTuple):
@@ -90,6 +104,22 @@ def accumulate_gradients(
         add_microbatch, (zeros, variables), microbatches
     )
     return GradientResult(metrics, gradients, variables)
+
+
+def count_tiles(num_examples: int, num_tokens: int) -> int:
+    """Returns into how many equal tiles the traced device should cut a microbatch.
+
+    Args:
+        num_examples: The examples of the microbatch.
+        num_tokens: The tokens of each example.
+    """
+    # The processes of a mesh must compile the same program, whatever their cores.
+    if not is_traced_for_cpu() or jax.distributed.is_initialized():
+        return 1
+    num_devices = max(jax.sharding.get_abstract_mesh().size, 1)
+    tile_tokens = TILE_TOKENS * max(count_cores() // num_devices, 1)
+    counts = range(MIN_TILES, num_examples * num_tokens // tile_tokens + 1)
+    return max((count for count in counts if num_examples % count == 0), default=1)
 
 
 def split_microbatches(batch: Batch, num_microbatches: int) -> Batch:

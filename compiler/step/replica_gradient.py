@@ -23,8 +23,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
-from diamond.compiler.parallelism.model_axes import ModelAxes, find_model_axes
+from diamond.compiler.parallelism.model_axes import (
+    UNSHARDED,
+    ModelAxes,
+    find_model_axes,
+)
 from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
     pipeline_value_and_grad,
@@ -48,6 +53,7 @@ from diamond.compiler.step.accumulation import (
     GradientResult,
     LossWithAux,
     accumulate_gradients,
+    count_tiles,
     make_gradient_fn,
 )
 from diamond.compiler.step.global_batch import (
@@ -287,7 +293,11 @@ class ShardedModel:
     ) -> GradientResult:
         """Differentiates one microbatch, given full parameters."""
         if self.pipeline is None:
-            result = make_gradient_fn(self._scaled_loss)(params, variables, batch)
+            gradient_fn = make_gradient_fn(self._scaled_loss)
+            # The layers of a split model would send their messages once for each tile.
+            may_tile = self.task.prefers_tiles and self.groups == UNSHARDED
+            count = count_tiles(*batch[INPUTS_KEY].shape) if may_tile else 1
+            result = accumulate_gradients(gradient_fn, params, variables, batch, count)
         else:
             result = GradientResult(*self.pipeline(params, variables, batch))
         if self.zero and self.zero.stage == 2 and self.compressed is None:

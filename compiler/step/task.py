@@ -313,6 +313,9 @@ class Task(NamedTuple):
         bottleneck_width: The values of a token that pass between a pipeline's stages,
             if the model has bottlenecks.
         stage_blocks: The number of blocks of each stage, if the blocks are stacked.
+        prefers_tiles: Whether a CPU should take the gradient of a few examples at a
+            time (see `accumulation.py`). The loss must then be a plain mean over the
+            examples, whose tokens are the array `x`.
     """
 
     init: Callable[[jax.Array], Params]
@@ -351,6 +354,7 @@ class Task(NamedTuple):
     measures_norm: bool = False
     bottleneck_width: int | None = None
     stage_blocks: tuple[int, ...] = ()
+    prefers_tiles: bool = False
 
     @property
     def training_loss(self) -> Callable[[Params, Batch], Any]:

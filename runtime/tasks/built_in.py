@@ -20,6 +20,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
 )
+from diamond.compiler.step.accumulation import MAX_TILED_WIDTH
 from diamond.compiler.step.task import BatchShapes, BlockUse, Task
 from diamond.dsl.legality.bottleneck import check_cuts
 from diamond.dsl.legality.finding import raise_errors
@@ -213,7 +214,11 @@ def _build_model_task(
         elif loss is None:  # What a trace would find is known.
             use = BlockUse("", is_looped(config.layers, train.remat), ("head",))
             model = model._replace(block_use=use)
-        return build_task(train, model, objective, optimizer, shapes=shapes)
+        task = build_task(train, model, objective, optimizer, shapes=shapes)
+        is_narrow = isinstance(config, Transformer) and config.width <= MAX_TILED_WIDTH
+        # A user's loss, weights, experts and variables may all tie examples together.
+        is_plain = not (loss or task.weighted_loss or experts or task.variables)
+        return task._replace(prefers_tiles=is_narrow and is_plain)
     assert isinstance(config, Transformer)
     # The pipeline sums the blocks' terms, and the balance loss is a mean over layers.
     balance = experts.balance / config.layers if experts else None
