@@ -149,6 +149,8 @@ class Journal:
             case "late" if (rank := fields["place"]) not in self._reported_late_ranks:
                 self._reported_late_ranks.add(rank)
                 note(f"{name(rank)} is late; exchanging without it")
+            case "measured" if fields["metrics"] and self._hosted and step == 0:
+                self._show_start(fields["metrics"])
             case "measured" if fields["metrics"]:
                 self._log_evaluation(step, fields["metrics"], fields.get("sites", []))
             case "converged":
@@ -183,6 +185,13 @@ class Journal:
         self._window_start = time.monotonic()
         self._origin = step, self._window_start
         self._progress.start(step, self.num_steps)
+
+    def _show_start(self, metrics: Metrics) -> None:
+        """Shows the metrics before the first step, and keeps them out of the log."""
+        self._progress.note(f"step 0: held-out {format_metrics(metrics)}")
+        # Training begins only now, and its rate must not include the evaluation.
+        self._window_start = time.monotonic()
+        self._origin = 0, self._window_start
 
     def _log_evaluation(
         self, step: int, metrics: Metrics, sites: list[Metrics]

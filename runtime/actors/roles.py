@@ -80,7 +80,9 @@ def make_coordinator(
     scheme, plan = job.session.scheme, job.session.plan
     controller = controller or RunController(make_schedule(scheme.train))
     if isinstance(job, StageJob):
-        return StageCoordinator(job.hosted, controller, find_start, log_event)
+        return StageCoordinator(
+            job.hosted, controller, find_start, log_event, shows_start=job.shows_start
+        )
     if job.has_server:
         start_step, _ = find_start()
         return ServerCoordinator(job, start_step, min_members, log_event, controller)

@@ -32,6 +32,7 @@ class StageCoordinator:
         log_event: Receives every decision, in the on-disk format of `journal`.
         has_sites: Whether each member has its host in its id, as `roster.py` explains.
             It has then compiled its stage before it is first ready, and gets no Assign.
+        shows_start: Whether to evaluate the model before the first step.
 
     Attributes:
         step: The step that the members have last been told to take.
@@ -48,11 +49,12 @@ class StageCoordinator:
         log_event: LogEventFn,
         *,
         has_sites: bool = False,
+        shows_start: bool = False,
     ) -> None:
         self._hosted, self._num_stages = hosted, hosted.axis.size
         self._decisions = Decisions(controller, hosted.num_replicas)
         self._find_start, self._log_event = find_start, log_event
-        self._has_sites = has_sites
+        self._has_sites, self._owes_start = has_sites, shows_start
         self._roster = Roster(hosted.num_hosts, has_sites=has_sites)
         self._spares: set[int] = set()
         self._compiled: set[int] = set()  # members that wait for training to begin
@@ -67,6 +69,11 @@ class StageCoordinator:
         if isinstance(message, AskForHost | Ready):
             (self._compiled if member in self._roster else self._spares).add(member)
             return self._assign_spares() + self._try_begin()
+        if isinstance(message, Measured) and message.step == 0:
+            # These metrics are only shown, since `keep` and `stop` compare only steps
+            # that have been trained.
+            self._owes_start = False
+            return []
         if not self._members:  # The message was sent before its sender's rollback.
             if isinstance(message, Measured):  # It is still true, and is recorded.
                 self._decisions.must_return(message, self.step)
@@ -167,7 +174,9 @@ class StageCoordinator:
         self._is_ending = self._is_stopping or step >= decisions.num_steps
         due = decisions.plan(previous_step, step, ends_run=self._is_ending)
         controller = decisions.controller
-        if step and step not in controller.evaluations:
+        if step == 0:
+            due["evaluates"] |= self._owes_start
+        elif step not in controller.evaluations:
             # A state is saved first, so a loss may have cut its evaluation short.
             due["evaluates"] |= controller.find_due(step - 1, step).evaluates
         common = rounds.Instruction(

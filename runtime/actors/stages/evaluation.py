@@ -65,7 +65,8 @@ def _average_replicas(
         mailbox.host % len(job.parts), job.hosted.num_hosts, len(job.parts)
     )
     params = executables.consolidate(state._replace(variables=None))
-    if not (others and plan.axes[0].is_loose):
+    # Before the first step, all replicas are equal, so none has to send its parameters.
+    if not (others and plan.axes[0].is_loose and int(state.step) > 0):
         return params if mailbox.host == first else None
     trained, frozen = executables.frozen.split(params)
     leaves, treedef = jax.tree.flatten(trained)

@@ -56,6 +56,17 @@ class StageJob(Job):
         with wrap_value_errors():
             return cut_model(self.hosted, self.session.task, self.session.step_shapes)
 
+    @property
+    def shows_start(self) -> bool:
+        """Whether the model is evaluated before the first step, to compare with later.
+
+        Random weights score at chance, so only pretrained ones are. On a thin link, an
+        evaluation can take hours, so a scheme must also have asked for more than the
+        final one.
+        """
+        is_pretrained = self.session.task.load_weights is not None
+        return is_pretrained and self.session.scheme.train.evaluate is not None
+
     def count_wire_bytes(self) -> dict[str, float]:
         """Returns the most bytes that a device sends in a step, on average, by axis."""
         session, by_axis = self.session, dict[str, float]()

@@ -111,7 +111,8 @@ def run(
     part of the batch. A run from pretrained weights also shows its held-out metrics at
     `step 0`, before any training. These are only printed, and neither logged nor sent
     to other sites. Sweeps, populations, actors and runs under a policy skip that
-    evaluation.
+    evaluation. Stages on hosts of their own do it if `train.evaluate` is set, and tell
+    their coordinator.
 
     A run takes 90 % of the memory of each of its GPUs, which is the figure that
     diamondc explain counts on. `XLA_CLIENT_MEM_FRACTION` sets another share for both.

@@ -12,7 +12,7 @@ from statistics import fmean
 
 from diamond.runtime.actors.journal import choose_log_interval
 from diamond.runtime.actors.messages import Message
-from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.protocol import Measured, Ready
 from diamond.runtime.actors.rounds.protocol import Done, Rollback, Train
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.console.progress import Progress
@@ -46,6 +46,8 @@ class ProgressLink:
             write_presence(self._run_dir, is_waiting=True)
             self._progress.stop()
             self._progress.note("ready; waiting for the next round")
+        elif isinstance(message, Measured) and message.step == 0:
+            self._window_start = time.monotonic()  # Training begins only now.
         elif isinstance(message, Done) and self._step is not None:
             self._report(self._step, message.losses)
             # Only a model that learns by sums reports whether it has converged. Each of

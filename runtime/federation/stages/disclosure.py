@@ -44,7 +44,7 @@ def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
     start, in_step, in_evaluation = (
         _count_posts(study, posts, site) for posts in study.timetable
     )
-    num_evaluations = sum(map(study.is_evaluated, range(1, study.num_steps + 1)))
+    num_evaluations = sum(map(study.is_evaluated, range(study.num_steps + 1)))
     replica, stage = divmod(site, study.num_stages)
     model = sum(count_bytes([*x.values()]) for x in study.list_model(stage).parts)
     if exchanged := study.get_exchanges(stage).sent_bytes:

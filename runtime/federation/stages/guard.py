@@ -133,7 +133,7 @@ class StageGuard:
             is_due = step < study.num_steps and is_next and shard == replica
             require(is_due, "a step on other examples")
             # A restored state may be evaluated too, as a loss may have cut that short.
-            is_due = step > 0 and study.is_evaluated(step)
+            is_due = study.is_evaluated(step)
             require(is_due or not given.evaluates, f"an evaluation at step {step:,}")
         require(not message.arrays, "the use of a foreign model")
         self.history = shorten(str(message.history))

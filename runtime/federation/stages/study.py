@@ -143,6 +143,8 @@ class StageStudy(BaseStudy):
 
     def is_evaluated(self, step: int) -> bool:
         """Returns whether the scheme calls for an evaluation after `step` steps."""
+        if step == 0:
+            return self.job.shows_start
         every = self.session.scheme.train.evaluate
         return step >= self.num_steps or crosses_multiple(step - 1, step, every)
 

@@ -104,9 +104,14 @@ class StageTransport:
                 fields["posted_by"], self._posted_bytes = self._posted_bytes, Counter()
             log_event(event, **fields)
 
-        hosted = self._study.job.hosted
+        job = self._study.job
         return StageCoordinator(
-            hosted, controller, self.find_start, log_with_senders, has_sites=True
+            job.hosted,
+            controller,
+            self.find_start,
+            log_with_senders,
+            has_sites=True,
+            shows_start=job.shows_start,
         )
 
     def start(self, member: int) -> None:

@@ -128,3 +128,19 @@ def test_a_pipeline_shows_each_loss_until_there_is_a_mean(tmp_path, monkeypatch)
     lines = shown.getvalue().splitlines()
     assert lines[:2] == ["step 5/20  loss 0.5", "step 6/20  loss 0.6"]
     assert lines[-1].startswith("step 15/20  mean loss 0.95")
+
+
+def test_a_pipeline_shows_its_start_without_logging_or_timing_it(tmp_path, monkeypatch):
+    clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 0.0)
+    monkeypatch.setattr("diamond.runtime.actors.journal.time", clock)
+    hosted = find_hosted_pipeline(load_text(stages.write_scheme(tmp_path))[0])
+    run, progress = RunDirectory(tmp_path), ProgressLines(shown := io.StringIO())
+    with open_journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:
+        journal.log_event("begun", step=0, steps=1, places=[0, 1])
+        clock.monotonic = lambda: 100.0
+        journal.log_event("measured", step=0, metrics={"loss": 6.5})
+        clock.monotonic = lambda: 102.0
+        journal.log_event("met", step=1, losses=[[1.0]])
+    assert shown.getvalue().startswith("step 0: held")
+    [record] = read_records(run.metrics)
+    assert (record["examples_per_second"], journal.steps_per_second) == (4, 0.5)

@@ -40,3 +40,26 @@ def lose_a_stage_after_step_1(late_messages):
 def test_an_evaluation_is_repeated_only_if_a_loss_has_cut_it_short():
     assert lose_a_stage_after_step_1([]).evaluates
     assert not lose_a_stage_after_step_1([Measured(1, {"loss": 1.0})]).evaluates
+
+
+def test_the_start_is_evaluated_once_and_is_not_compared_with_trained_steps():
+    controller = RunController(TrainingSchedule(3, evaluate_every=2))
+    coordinator = StageCoordinator(
+        find_hosted_pipeline(SCHEME),
+        controller,
+        lambda: (0, 0),
+        lambda *a, **k: None,
+        has_sites=True,
+        shows_start=True,
+    )
+    coordinator.receive(1, Ready(), 0)
+    asked = []
+    # Site 0 is lost during the evaluation, and then after it.
+    for member, reports in ((0, []), (2, [Measured(0, {"loss": 1.0})]), (4, [])):
+        (_, train), _ = coordinator.receive(member, Ready(), 0)
+        asked.append(train.instruction.evaluates)
+        coordinator.remove_member(member, 0)
+        for message in (*reports, Ready()):
+            coordinator.receive(1, message, 0)
+        assert not controller.evaluations
+    assert asked == [True, True, False]

@@ -6,12 +6,14 @@ import threading
 from collections import Counter
 from types import SimpleNamespace
 
+import jax
 import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.stages import step
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.site.audit import summarize_audit
@@ -25,7 +27,7 @@ from diamond.runtime.training.saving.saved_weights import read_weights
 from tests.helpers.chats import make_byte_tokenizer
 from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.stages import TEXT, Run, simulate, write_scheme
+from tests.helpers.stages import BOUND, TEXT, Run, simulate, write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, _locked, kill
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fp64")]
@@ -275,18 +277,41 @@ def test_replicas_skip_a_batch_whose_loss_is_not_finite(tmp_path, monkeypatch):
     assert [(x["step"], x.get("left_out")) for x in begun] == [(0, None), (3, [3])]
 
 
-def test_sites_are_the_stages_of_an_imported_model(tmp_path, monkeypatch):
+def open_imported(tmp_path, monkeypatch, num_sites, blocks, train=""):
     text = (
         'model imported { folder = "base" }; data digits { batch = 8 }\n'
-        "mesh { stage = 2 }; parallelism { pipeline(microbatches = 2) over stage }\n"
-        "train { steps = 3; optimizer = sgd(lr = 0.1); precision = fp64 }"
+        f"{blocks}; parallelism {{ pipeline(microbatches = 2) over stage }}\n"
+        f"train {{ steps = 3; optimizer = sgd(lr = 0.1); precision = fp64; {train} }}"
     )
-    study = Consortium(tmp_path, text, monkeypatch)
+    study = Consortium(tmp_path, text, monkeypatch, num_sites)
     for folder in (tmp_path, tmp_path / "all"):  # The sites fetch their copies.
         write_deep_model(folder / "base", make_model())
     lock = threading.RLock()  # Orbax mixes up the operations of two threads.
     for name in ("save", "restore"):
         method = _locked(getattr(SiteStageDuties, name), lock)
         monkeypatch.setattr(SiteStageDuties, name, method)
+    return study
+
+
+def test_sites_are_the_stages_of_an_imported_model(tmp_path, monkeypatch):
+    study = open_imported(tmp_path, monkeypatch, 2, "mesh { stage = 2 }")
     study.train()
     read_served_run(study).assert_equal_to_mesh()
+    assert not study.coordinator.count("step 0: held")
+
+
+def test_pretrained_replicas_are_evaluated_before_they_train(tmp_path, monkeypatch):
+    replicas = "replicas over site { consistency = local(every = 3) }"
+    blocks = f"mesh {{ site = 2; stage = 2 }}; {replicas}"
+    study = open_imported(tmp_path, monkeypatch, 4, blocks, "evaluate = 3")
+    study.train(num_hosts=4)
+    run = read_served_run(study)
+    session = open_session(run.job.hosted.scheme, run.root)
+    state = session.program.init(jax.random.key(session.scheme.train.seed))
+    expected = session.program.evaluate(state, session.data.held_out())
+    first, last = run.select("measured")
+    assert (first["step"], last["step"]) == (0, 3)
+    assert first["metrics"] == pytest.approx(expected, BOUND)
+    assert study.coordinator.count("step 0: held") == 1
+    *_, agreed = summarize_audit(study.site_dir(0))["agreed"]
+    assert "in each evaluation, 2 times" in agreed["text"]

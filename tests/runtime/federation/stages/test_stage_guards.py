@@ -94,7 +94,7 @@ def make_study(num_replicas=1):
         num_sites=2 * num_replicas,
         num_steps=4,
         skips_batches=False,
-        is_evaluated=lambda step: step % 2 == 0,
+        is_evaluated=lambda step: step in (2, 4),
         digest="",
         start_sketch=[],
     )
