@@ -76,7 +76,7 @@ def export_weights(
         adapter: Whether to export only the LoRA adapters and what else was trained.
             By default, they are merged into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
-        warn: Is told what the reader of a table, as a `.csv` file, must know.
+        warn: Is told what the user of a `.csv` table or of adapters must know.
 
     Returns:
         The training step of the exported weights.
@@ -163,6 +163,7 @@ def export_weights(
             write_adapter(
                 scheme, tensors, to, export_target.read_origin(run).get("path"), notes
             )
+            _warn_of_own_chat_files(run, warn)
         else:
             _write_model_directory(run, tensors, to, notes)
     except ValueError as error:
@@ -170,6 +171,21 @@ def export_weights(
     except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     return run.step
+
+
+def _warn_of_own_chat_files(run: TrainedRun, warn: LogFn) -> None:
+    """Warns if an adapter would be prompted in another way than it was trained.
+
+    A directory for `peft` has no tokenizer, so its user takes that of the base model.
+    """
+    data = run.scheme.data
+    if isinstance(data, Chats) and (data.template or data.tokenizer):
+        name = "template" if data.template else "tokenizer"
+        warn(
+            f"the adapters were trained with another `{name}` than the base model's, "
+            "and their directory has none: load the tokenizer from an export without "
+            "`--adapter`"
+        )
 
 
 def _write_model_directory(

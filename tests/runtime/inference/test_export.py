@@ -46,10 +46,10 @@ def base(tmp_path):
 def tune(base, tmp_path, monkeypatch):
     """Makes a run with LoRA outside of the project, and skips its training."""
 
-    def tune(tokenizer=None, separator=None, log=print):
+    def tune(tokenizer=None, separator=None, log=print, data=None):
         model = diamond.read_transformer(base, context=4)
         train = diamond.Train(pretrained="base", adapt=diamond.Lora(rank=1))
-        data, inputs = None, {}
+        inputs = {}
         if tokenizer is not None:
             data = diamond.Text(tokenizer="t.json", separator=separator)
             separator_id = separator and tokenizer.token_to_id(separator)
@@ -210,3 +210,12 @@ def test_an_adapter_finds_its_base_from_anywhere(tune, base, tmp_path) -> None:
     diamond.export(tune(), tmp_path / "out", adapter=True)
     config = json.loads((tmp_path / "out/adapter_config.json").read_text())
     assert config["base_model_name_or_path"] == str(base.resolve())
+
+
+@pytest.mark.parametrize("own", [{}, {"template": "plain"}, {"tokenizer": "t.json"}])
+def test_an_adapter_is_said_to_lack_the_runs_own_template(tune, base, tmp_path, own):
+    shutil.copy(base / "tokenizer.json", base.parent / "t.json")
+    run, warnings = tune(data=diamond.Chats(files="c", **own)), []
+    export.export_weights(run, tmp_path / "out", adapter=True, warn=warnings.append)
+    assert len(warnings) == len(own)
+    assert all(f"another `{name}`" in warnings[0] for name in own)

@@ -68,7 +68,8 @@ def test_export_and_sample_use_the_run_s_template_and_variables(tmp_path, capsys
     settings = tune(tmp_path, "transformer { context = 8 }", data, train)
     assert settings["eos_token_id"] == [7, END]
     assert re.search("`lora` also adapts .*k_proj", capsys.readouterr().err)
-    diamond.export(tmp_path / "run", tmp_path / "peft", adapter=True)
+    with pytest.warns(UserWarning, match="trained with another `template`"):
+        diamond.export(tmp_path / "run", tmp_path / "peft", adapter=True)
     config = json.loads((tmp_path / "peft/adapter_config.json").read_text())
     assert {x[-6:] for x in config["target_modules"]} == {"q_proj", "k_proj", "v_proj"}
     conversation = Conversation(tmp_path / "run", None, print)
