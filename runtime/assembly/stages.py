@@ -108,7 +108,8 @@ class StageReport(NamedTuple):
         """Returns a paragraph for the top of the report, which leads to the section."""
         return (
             "all stages share one program in this report, as under `diamondc run`\n"
-            f"  the last section gives each its own host (`{self._command}`)"
+            "  the last section gives each its own host, as under\n"
+            f"  `{self._command}` or `serve --hosts {self.hosted.num_hosts}`"
         )
 
     def describe_excess(self) -> str | None:

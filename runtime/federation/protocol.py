@@ -376,7 +376,10 @@ class QuotaError(RunError):
 # a key of this table. Each key maps to the error classes that it stands for, and to the
 # phrase that the coordinator's user sees after the words "site 2".
 FAILURES: dict[str, tuple[Any, str]] = {
-    "data": (DataError, "could not read its data, or may not use it"),
+    "data": (
+        DataError,
+        "could not read its data or the pretrained model, or may not use them",
+    ),
     "scheme": (
         (InvalidSchemeError, SchemeError, LegalityError),
         "cannot train this scheme, or may not",

@@ -111,6 +111,7 @@ def test_explain_points_to_the_stages_first_and_says_how_to_get_times(call, tmp_
     file.write_text(write().replace("; device = a100", ""))
     first, *_, last = call("explain", file)[1].split("\n\n")
     assert "the last section" in first and "launch --engine actors" in first
+    assert "`serve --hosts 2`" in first
     assert re.search("blocks +parameters +memory .* upload a step", last)
     [setting] = re.findall(r"`--set (\S+)`", last)
     assert "on fast links" in call("explain", file, "--set", setting)[1]

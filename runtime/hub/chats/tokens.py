@@ -53,7 +53,10 @@ WARNINGS = {
     "stop: set `template`, or `eos_token` in `tokenizer_config.json`",
     "invalid": "are invalid for other reasons, and are left out",
 }
-SPLIT = "give some answers rows of their own, so that the template writes all of them"
+SPLIT = (
+    "have earlier answers that the template shortens, as by removing their reasoning, "
+    "so each is learned from a copy of the conversation that ends with it"
+)
 
 # A tally counts conversations under the keys of `WARNINGS`, and under these. The last
 # three are followed by a cause, a field's name, and the index of a file in its shard.

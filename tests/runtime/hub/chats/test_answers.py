@@ -95,6 +95,7 @@ def test_an_earlier_answer_with_reasoning_gets_its_own_row(open_chats, notes):
     rows = list_runs(read_epoch(data, "x"), -1)
     assert rows == [f"{first}<think>r</think>a<end>", first + second]
     assert not list_warnings(notes)
+    assert "by removing their reasoning" in notes[0]
 
 
 def test_reasoning_that_the_template_always_removes_is_put_back():
