@@ -23,9 +23,10 @@ from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.saving.run_store import open_store
+from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
@@ -134,9 +135,19 @@ class Job:
             return
         checkpoints.best_step = best_step
         state = state._replace(step=np.asarray(step, np.int32))
-        self.store.save(state, **SkippedBatches(tuple(left_out)).to_meta(), clock=clock)
+        self.store.save(state, **self.make_meta(step, left_out), clock=clock)
         # The next save may be another member's, which must find this one complete.
         self.store.wait()
+
+    def make_meta(self, step: int, left_out: Sequence[int]) -> dict[str, Any]:
+        """Returns a checkpoint's record of the skipped batches, and of `archive`."""
+        meta = SkippedBatches(tuple(left_out)).to_meta()
+        # A round may end past a multiple of `archive`, or the member that should save
+        # there may be lost. The next checkpoint is then kept in its place.
+        earlier = (x for x in self.store.checkpoints.all_steps() if x < step)
+        every = self.session.scheme.train.archive
+        is_archived = crosses_multiple(max(earlier, default=0), step, every)
+        return {**meta, ARCHIVED: True} if is_archived else meta
 
 
 class NonFiniteLossError(NonFiniteError):

@@ -28,7 +28,6 @@ from diamond.runtime.checkpoints.parts import PartStore
 from diamond.runtime.checkpoints.resize import find_per_replica_names
 from diamond.runtime.failures import Failure
 from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.training.skipped_batches import SkippedBatches
 
 _RESTART_WARNING = (
     "the checkpoint was saved {how}, so the replicas go on from their mean, and their "
@@ -46,7 +45,7 @@ class StageCheckpoints:
     def __init__(self, job: StageJob, program: StageProgram, mailbox: Mailbox) -> None:
         hosted, self._program = job.hosted, program.island.program
         self._replica, stage = divmod(mailbox.host, hosted.axis.size)
-        self._mailbox = mailbox
+        self._job, self._mailbox = job, mailbox
         self._num_replicas = hosted.num_replicas
         cut = "-".join(str(len(part.blocks)) for part in job.parts)
         self._suffix = f".stage-{stage}-of-{cut}"
@@ -93,13 +92,13 @@ class StageCheckpoints:
             RunError: If the checkpoint cannot be written.
         """
         self._store.checkpoints.best_step = instruction.best_step
-        skipped = SkippedBatches(tuple(instruction.left_out))
         try:
             if instruction.restores and instruction.step:
                 # The checkpoint is there, but a loss may have come before its inputs.
                 self._store.write_inputs()
             else:
-                self._store.save(self._to_saved(state), **skipped.to_meta())
+                meta = self._job.make_meta(instruction.step, instruction.left_out)
+                self._store.save(self._to_saved(state), **meta)
                 self._store.wait()
         except Failure:
             # The store takes any interruption of its peers for a failure to write.

@@ -14,7 +14,7 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 SCHEME = """
     model mlp { width = 4; layers = 1 }
     data arrays { file = "x.npy"; targets = "y.npy"; batch = 8 }
-    train { steps = 100; checkpoint = 2; loss = huber }
+    train { steps = 100; checkpoint = 2; archive = 20; loss = huber }
     mesh { site = 2 }
     replicas over site { consistency = synchronous }
 """
@@ -65,3 +65,14 @@ def test_a_slow_member_does_not_rotate_out_a_later_best(open_job):
     for step, best_step in [(4, None), (6, 4), (8, 4), (2, None)]:
         job.save(make_state(0.0), step, step, best_step)
     assert {4, 6, 8} <= set(job.store.checkpoints.all_steps())
+
+
+def test_the_first_checkpoint_from_each_multiple_of_archive_is_kept(open_job):
+    job = open_job()
+    job.store.allow_non_finite_of(make_state(0.0))
+    # While members are missing, a round can end past step 20, and a step can recur.
+    for step, clock in [(21, 22), (21, 23), (24, 26), (26, 28)]:
+        job.save(make_state(0.0), step, clock)
+    steps = list(job.store.checkpoints.all_steps())
+    assert steps == [21, 24, 26]
+    assert list(filter(job.store.run.is_archived, steps)) == [21]

@@ -122,3 +122,11 @@ def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
 def test_what_real_clocks_cannot_do_is_refused(clauses, reason) -> None:
     with pytest.raises(SetupError, match=reason):
         check_scheme(load_text(write_scheme(clauses))[0], 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", ["asynchronous", "local(every = 2)"])
+def test_a_server_and_rounds_keep_the_same_checkpoints_for_good(rule, tmp_path):
+    train = "optimizer = sgd(lr = 0.1); checkpoint = 4; archive = 6"
+    run = simulate(write_scheme(f"consistency = {rule}", train=train), tmp_path)
+    assert list(run.job.store.checkpoints.all_steps()) == [6, 12, STEPS]

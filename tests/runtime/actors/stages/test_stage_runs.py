@@ -147,3 +147,16 @@ def test_patience_ends_the_run_at_the_evaluated_step(tmp_path):
     run = simulate(text, tmp_path, tmp_path / "run")
     assert "no better loss" in run.select("begun")[-1]["stops_early"]
     assert run.job.store.checkpoints.all_steps() == (1, 2)
+
+
+def test_the_mesh_engine_branches_from_a_checkpoint_that_stages_have_kept(tmp_path):
+    settings = {"model": "experts = 4", "train": "checkpoint = 1; archive = 4"}
+    text = write_scheme(tmp_path, steps=7, **settings)
+    run = simulate(text, tmp_path, tmp_path / "run")
+    checkpoints = run.job.store.checkpoints
+    assert list(checkpoints.all_steps()) == [4, 6, 7]
+    options = {"root": tmp_path, "progress": False, "branch_from": checkpoints.path(4)}
+    diamond.run(load_text(text)[0], tmp_path / "branch", **options)
+    found = read_weights(CheckpointReader(tmp_path / "branch" / "checkpoints"), 7)
+    for name, weight in read_weights(checkpoints, 7).items():
+        np.testing.assert_allclose(found[name], weight, rtol=0, atol=BOUND)
