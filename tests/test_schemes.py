@@ -1,5 +1,6 @@
 """The strategies draw what the checker accepts, and all of it."""
 
+import itertools
 import random
 
 import numpy as np
@@ -8,10 +9,18 @@ from hypothesis import Phase, find, given, settings
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
-from diamond.dsl.vocabulary import Local, Nesterov, Scheduled, Synchronous, list_phases
+from diamond.dsl.vocabulary import (
+    FAMILIES,
+    Local,
+    Nesterov,
+    Pipeline,
+    Scheduled,
+    Synchronous,
+    list_phases,
+)
 from tests.helpers.schemes import (
+    DRAWS,
     FEATURES,
-    NUM_DRAWS,
     catalogue,
     draw_with,
     list_features,
@@ -64,9 +73,15 @@ def test_every_kind_of_scheme_can_be_drawn():
 
 @pytest.mark.slow
 def test_the_compared_draws_have_each_feature_and_pairs_of_them():
-    drawn = [draw_with(name, seed) for name in FEATURES for seed in range(NUM_DRAWS)]
+    drawn = [draw_with(name, seed) for name, seed in DRAWS]
     assert [errors(scheme) for scheme in drawn] == [[]] * len(drawn)
     assert len(set(drawn)) > 0.9 * len(drawn)
+    meeting = ("rotated", "bottleneck", "sources", "remat = products", "experts")
+    for pair in itertools.combinations((*meeting, "offload = optimizer"), 2):
+        assert any(list_features(scheme) >= {*pair} for scheme in drawn), pair
+    strategies = [each.strategy for scheme in drawn for each in scheme.parallelism]
+    codecs = {type(x.compression) for x in strategies if isinstance(x, Pipeline)}
+    assert codecs == {row.term for row in FAMILIES["pipeline_compression"]}
     texts = [emit_scheme(scheme) for scheme in drawn]
     for words in (
         *((feature,) for feature in FEATURES),
@@ -75,8 +90,17 @@ def test_the_compared_draws_have_each_feature_and_pairs_of_them():
         ("offload = optimizer", "by_loss"),
         ("population", "by_rate"),
         ("population", "compression"),
+        ("sources", "separator", "pipeline"),
     ):
         assert any(all(x in " ".join(t.split()) for x in words) for t in texts), words
+
+
+def test_one_draw_has_several_features_of_a_transformer():
+    scheme = draw_with("sources", 0)
+    features = {"bottleneck", "experts", "remat = products", "sources"}
+    assert list_features(scheme) == features
+    text = " ".join(emit_scheme(scheme).split())
+    assert all(words in text for words in features)
 
 
 def test_a_draw_is_a_function_of_its_feature_and_seed():

@@ -1,4 +1,4 @@
-"""Drawn schemes with `rows`, `offload`, populations and adaptive periods.
+"""Drawn schemes in which features meet, such as `offload`, pipelines and experts.
 
 Each is certified, and follows the reference engine in fp64.
 """
@@ -16,10 +16,11 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Transformer
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.columns import Images, images_at
-from tests.helpers.schemes import FEATURES, NUM_DRAWS, draw_with
+from tests.helpers.schemes import DRAWS, draw_with, write_corpus
 from tests.helpers.shards import Tokens, tokens_at
 
 ROWS = 64
@@ -43,7 +44,11 @@ def ids_at(step):
     return {"x": x, "y": rng.integers(0, 2, 16, np.int32)}
 
 
-def build(scheme):
+def build(scheme, folder):
+    if scheme.data is not None:
+        write_corpus(folder)
+        session = open_session(scheme, folder)
+        return session.program, session.data.batch_at
     if scheme.model is None:
         return diamond.compile(scheme, Recommender, batch=ids_at(0)), ids_at
     is_text = isinstance(scheme.model, Transformer)
@@ -66,13 +71,12 @@ def spread_numbers(scheme, state, truth):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(NUM_DRAWS))
-@pytest.mark.parametrize("feature", FEATURES)
-def test_it_is_certified_and_follows_the_reference(feature, seed):
+@pytest.mark.parametrize(("feature", "seed"), DRAWS)
+def test_it_is_certified_and_follows_the_reference(feature, seed, tmp_path):
     scheme = draw_with(feature, seed)
     print(emit_scheme(scheme))
     with jax.enable_x64(True):
-        program, batch_at = build(scheme)
+        program, batch_at = build(scheme, tmp_path)
         program.certify()
         engine = ReferenceEngine(scheme, program.task)
         state, truth = program.init(jax.random.key(0)), engine.init(jax.random.key(0))
@@ -95,3 +99,7 @@ def test_it_is_certified_and_follows_the_reference(feature, seed):
                 jax.tree.leaves(program.member_params(state, member)),
                 jax.tree.leaves(engine.member_params(truth, member)),
             )
+        if isinstance(scheme.model, Transformer) and not scheme.vary:
+            batch = batch_at(scheme.train.steps)
+            expected = engine.evaluate(truth, batch)
+            assert program.evaluate(state, batch) == pytest.approx(expected, 1e-8)

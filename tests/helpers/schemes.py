@@ -1,6 +1,6 @@
 """Schemes to test with: strategies that draw legal ones, and a fixed catalogue.
 
-`draw_with` draws those that have `rows`, `offload`, a population or an adaptive period.
+`draw_with` draws those that have one of `FEATURES`, such as a population or experts.
 
 Also two tasks so small that their programs compile at once: one with leaves whose sizes
 (30, 5, 15 and 3) are no multiples of any block, and one with a kernel of three dims and
@@ -10,8 +10,10 @@ Also two tasks so small that their programs compile at once: one with leaves who
 import dataclasses
 import functools
 import itertools
+import json
 import math
 import random
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -19,17 +21,21 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from hypothesis import strategies as st
+from tokenizers import Tokenizer, models, pre_tokenizers
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import iter_findings
 from diamond.dsl.vocabulary import (
     Average,
     Axis,
+    Bottleneck,
     ByLoss,
     ByRate,
     Call,
     Cast,
     Ema,
+    Ensemble,
+    Expert,
     Int8,
     Local,
     Lora,
@@ -37,15 +43,19 @@ from diamond.dsl.vocabulary import (
     Nesterov,
     NoCompression,
     Parallel,
+    Pipeline,
     Population,
     Range,
     Replicas,
+    Rotated,
     Rows,
     Scheduled,
     Scheme,
     Sequence,
     Synchronous,
     Tensor,
+    Text,
+    TextSource,
     Train,
     Transformer,
     Zero,
@@ -196,16 +206,25 @@ def _grids(num_axes: int, max_devices: int) -> list[tuple[int, ...]]:
 
 # --- features -------------------------------------------------------------------
 
-FEATURES = (
-    "rows",
-    "offload = optimizer",
+# Each feature is named by the words with which a scheme's text asks for it.
+GENERAL_FEATURES = ("rows", "offload = optimizer", "population", "by_loss", "by_rate")
+TRANSFORMER_FEATURES = (
     "offload = parameters",
-    "population",
-    "by_loss",
-    "by_rate",
+    "pipeline",
+    "rotated",  # It is a codec only between stages, and not between replicas.
+    "bottleneck",
+    "sources",
+    "remat = products",
+    "experts",
 )
+FEATURES = GENERAL_FEATURES + TRANSFORMER_FEATURES
 RATE = "train.optimizer.lr"
-NUM_DRAWS = 8  # of each feature, which are compared with the reference engine
+# These features and seeds give the draws that are compared with the reference engine.
+DRAWS = (
+    *itertools.product(GENERAL_FEATURES, range(8)),
+    *itertools.product(TRANSFORMER_FEATURES, range(4)),
+    ("rows", 13),  # Few legal draws keep their rows on the host, as this one does.
+)
 
 
 def draw_with(feature: str, seed: int) -> Scheme:
@@ -221,8 +240,11 @@ def draw_with(feature: str, seed: int) -> Scheme:
 
 
 def _draw_legal(rng: random.Random, feature: str) -> Scheme:
+    # A transformer is slow to compile, so only its own features' draws have one.
+    is_general = feature in GENERAL_FEATURES
+    others, chance = (GENERAL_FEATURES, 0.2) if is_general else (FEATURES, 0.25)
     while True:
-        wanted = {feature, *(each for each in FEATURES if rng.random() < 0.2)}
+        wanted = {feature, *(each for each in others if rng.random() < chance)}
         scheme = _draw_any(rng, wanted)
         if (
             math.prod(axis.size for axis in scheme.mesh) <= 8
@@ -238,32 +260,45 @@ def list_features(scheme: Scheme) -> set[str]:
     for block in scheme.replicas:
         phases = list_phases(block.consistency)
         terms += [getattr(phase.value, "adaptive", None) for phase in phases]
+    terms += [each.compression for each in terms if isinstance(each, Pipeline)]
+    terms.append(getattr(scheme.model, "boundary", None))
     names = {
         Rows: "rows",
         Population: "population",
         ByLoss: "by_loss",
         ByRate: "by_rate",
+        Pipeline: "pipeline",
+        Rotated: "rotated",
+        Bottleneck: "bottleneck",
     }
     found = {names.get(type(term)) for term in terms}
-    return {*found, f"offload = {scheme.train.offload}"} & set(FEATURES)
+    found |= {f"offload = {scheme.train.offload}", f"remat = {scheme.train.remat}"}
+    found.add(getattr(scheme.model, "experts", None) and "experts")
+    found.add(getattr(scheme.data, "sources", None) and "sources")
+    return found & set(FEATURES)
 
 
 def _draw_any(rng: random.Random, wanted: set[str]) -> Scheme:
     offloads = [x for x in ("parameters", "optimizer") if f"offload = {x}" in wanted]
+    has_transformer = "rows" not in wanted and bool(wanted & {*TRANSFORMER_FEATURES})
     model: Any = Mlp(width=8, layers=1)
     shards: list[Any] = [Zero(1), Zero(2), Zero(3), Zero(2, Int8(block=8))]
-    if "parameters" in offloads:
-        sizes = {"layers": rng.choice((1, 2, 3)), "width": 16, "heads": 4, "context": 8}
-        model = Transformer(**sizes, expansion=2.0, tied=rng.random() < 0.5)
-        shards += [Tensor(), Sequence("ring"), Sequence("all_to_all")]
+    if has_transformer:
+        model = _draw_transformer(rng, wanted)
+        shards += [Tensor(), Tensor(), Sequence("ring"), Sequence("all_to_all")]
+        shards += [Expert(capacity=1.0)] * 2 if model.experts else [Expert(experts=4)]
 
     axes: list[tuple[str, int, Any]] = []
     if "population" in wanted:
         axes.append(("member", rng.choice((2, 3)), Population(rng.randint(2, 7))))
+    elif has_transformer and rng.random() < 0.1:
+        axes.append(("member", 2, Ensemble()))
     for name, chance in (("site", 0.8), ("host", 0.3)):
         if rng.random() < chance:
             axes.append((name, rng.choice((2, 4)), _draw_replicas(rng, name, wanted)))
-    if rng.random() < 0.4:
+    if has_transformer and wanted & {"pipeline", "rotated"}:
+        axes.append(("stage", 2, _draw_pipeline(rng, wanted, model.layers)))
+    if rng.random() < (0.7 if has_transformer else 0.4):
         axes.append(("chip", 2, rng.choice(shards)))
     if "rows" in wanted:
         model, rows = None, Rows(store=rng.choice(("device", "host")))
@@ -277,18 +312,25 @@ def _draw_any(rng: random.Random, wanted: set[str]) -> Scheme:
     )
     train = Train(
         optimizer=Call(name, (("lr", rate), *settings)),
-        steps=4 if "parameters" in offloads else 24,
+        steps=4 if has_transformer else 24,
         precision="fp64",
         offload=(*offloads, "none")[0],
         accumulate=rng.choice((1, 2)),
         clip=rng.choice((None, 0.2)),
         average=rng.choice((None, None, Ema(0.5))),
-        adapt=rng.choice((None, None, Lora(2))) if "parameters" in offloads else None,
     )
+    if has_transformer:
+        remat = "products" if "remat = products" in wanted else None
+        train = dataclasses.replace(
+            train,
+            adapt=rng.choice((None, None, Lora(2))),
+            remat=remat or rng.choice(("none", "none", "block")),
+        )
     varied = Range(f"{RATE}.peak" if isinstance(rate, Call) else RATE, 1e-4, 0.1)
     return Scheme(
         "drawn",
         model=model,
+        data=_draw_mixture(rng) if has_transformer and "sources" in wanted else None,
         train=train,
         mesh=tuple(Axis(name, size) for name, size, _ in axes),
         parallelism=tuple(
@@ -297,6 +339,67 @@ def _draw_any(rng: random.Random, wanted: set[str]) -> Scheme:
         replicas=tuple(x for _, _, x in axes if isinstance(x, Replicas)),
         vary=(varied,) if "population" in wanted else (),
     )
+
+
+def _draw_transformer(rng: random.Random, wanted: set[str]) -> Transformer:
+    model = Transformer(
+        layers=rng.randint(1, 4),
+        width=16,
+        heads=4,
+        context=8,
+        expansion=2.0,
+        tied=rng.random() < 0.5,
+        positions=rng.choice(("rope", "rope", "learned")),
+        bias=rng.choice(("none", "none", "all")),
+        dropout=rng.choice((0.0, 0.0, 0.1)),
+    )
+    if "bottleneck" in wanted:
+        boundary = Bottleneck(width=rng.choice((4, 6)), every=rng.choice((1, 2)))
+        model = dataclasses.replace(model, boundary=boundary)
+    if "experts" in wanted:
+        model = dataclasses.replace(model, experts=4, top_k=rng.choice((1, 2)))
+    return model
+
+
+def _draw_pipeline(rng: random.Random, wanted: set[str], layers: int) -> Pipeline:
+    """Draws a pipeline of two stages."""
+    schedule = rng.choice(("gpipe", "one_f_one_b", "interleaved", "zero_bubble"))
+    codec = rng.choice((NoCompression(), Cast("bf16"), Cast("fp8_e4m3"), Int8(block=8)))
+    return Pipeline(
+        schedule,
+        microbatches=2,
+        chunks=2 if schedule == "interleaved" else 1,
+        compression=Rotated(rng.choice((3, 4, 8))) if "rotated" in wanted else codec,
+        blocks=(1, layers - 1) if layers > 2 and rng.random() < 0.3 else (),
+    )
+
+
+def _draw_mixture(rng: random.Random) -> Text:
+    """Draws a mixture of the files that `write_corpus` writes."""
+    weight = rng.choice((1.0, 3.0, _then(3.0, 2, 0.0)))
+    return Text(
+        batch=16,
+        tokenizer="tokenizer.json",
+        separator=rng.choice((None, "end", "end")),
+        sources=(
+            TextSource("web", "web.jsonl", weight),
+            TextSource("code", "code.jsonl"),
+        ),
+        held_out=rng.choice((0.2, (TextSource("books", "books.jsonl"),))),
+    )
+
+
+def write_corpus(folder: Path) -> None:
+    """Writes three texts and their tokenizer. Most documents are shorter than a row."""
+    words = ["end", *"abcdefghijklmno"]
+    tokenizer = Tokenizer(models.WordLevel({x: i for i, x in enumerate(words)}, "a"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    rng = random.Random(0)
+    for name in ("web", "code", "books"):
+        texts = (rng.choices(words[1:], k=rng.randint(2, 9)) for _ in range(60))
+        lines = (json.dumps({"text": " ".join(text)}) + "\n" for text in texts)
+        (folder / f"{name}.jsonl").write_text("".join(lines))
 
 
 def _draw_replicas(rng: random.Random, axis: str, wanted: set[str]) -> Replicas:
