@@ -9,7 +9,17 @@ of its own. docs/reference/support.md is generated from the same table.
 from enum import Enum
 from typing import Literal, NamedTuple
 
-from diamond.dsl.vocabulary import ByLoss, ByRate, Scheme, Table
+from diamond.dsl.vocabulary import (
+    ByLoss,
+    ByRate,
+    NoCompression,
+    Pipeline,
+    Scheme,
+    Table,
+    Text,
+    Transformer,
+)
+from diamond.dsl.vocabulary.hub.imported import Imported
 from diamond.dsl.vocabulary.queries import members, roles
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.sums import learns_by_sums
@@ -45,6 +55,12 @@ class Need(Enum):
     ARCHIVE = "`archive`"
     PRIVACY = "`privacy`"
     MASKS = "`masked = true`"
+    STAGE_CODEC = "a pipeline's `compression`"
+    BOTTLENECK = "a `bottleneck`"
+    SOURCES = "`sources`"
+    PRODUCTS = "`remat = products`"
+    EXPERTS = "`experts`"
+    PYTORCH = "a PyTorch model"
 
 
 class Cell(NamedTuple):
@@ -62,6 +78,7 @@ class Cell(NamedTuple):
 
 
 WORKS = Cell("works")
+_EVERYWHERE = {" ".join(RUNNERS): WORKS}
 _IN_ONE_PROGRAM = "compile mesh reference compare compare_to plan sweep"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
 _ADAPTIVE = {
@@ -96,7 +113,7 @@ SUPPORT = {
         "sweep": Cell("never", "it searches `vary` itself, within one run"),
     },
     Need.ENSEMBLE: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
-    Need.OFFLOAD: {" ".join(RUNNERS): WORKS},
+    Need.OFFLOAD: _EVERYWHERE,
     Need.STREAMED: {
         _IN_ONE_PROGRAM: WORKS,
         "actors serve": Cell("not yet", "a member computes its gradient in one turn"),
@@ -123,16 +140,18 @@ SUPPORT = {
         "compile mesh reference actors compare compare_to plan sweep": WORKS,
         "serve": Cell("not yet", "sites meet in rounds", "use `local` with a `quorum`"),
     },
-    Need.NON_FINITE: {
-        "compile mesh reference actors serve compare compare_to plan sweep": WORKS
-    },
+    Need.NON_FINITE: _EVERYWHERE,
     Need.SPIKES: {
         _IN_ONE_PROGRAM: WORKS,
         "actors serve": Cell("not yet", "a member would not report its skipped steps"),
     },
     Need.ARCHIVE: {
-        "compile mesh reference compare compare_to plan": WORKS,
-        "actors serve": Cell("not yet", "members keep only their latest checkpoints"),
+        "compile mesh reference actors compare compare_to plan": WORKS,
+        "serve": Cell(
+            "not yet",
+            "sites keep only their latest checkpoints",
+            "use `diamondc launch`",
+        ),
         "sweep": Cell("never", "it deletes most trials' checkpoints", "remove it"),
     },
     Need.PRIVACY: {
@@ -155,6 +174,12 @@ SUPPORT = {
             "never", "its members have no keys to mask with", "use `diamondc serve`"
         ),
     },
+    Need.STAGE_CODEC: _EVERYWHERE,
+    Need.BOTTLENECK: _EVERYWHERE,
+    Need.SOURCES: _EVERYWHERE,
+    Need.PRODUCTS: _EVERYWHERE,
+    Need.EXPERTS: _EVERYWHERE,
+    Need.PYTORCH: _EVERYWHERE,
 }
 
 
@@ -163,6 +188,8 @@ def list_needs(scheme: Scheme) -> list[Need]:
     period = roles.find_adaptive_period(scheme)
     adaptive = period and period[1].value.adaptive
     outer = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    pipelines = (term for _, term in roles.iter_active_strategies(scheme, Pipeline))
+    transformer = scheme.model if isinstance(scheme.model, Transformer) else None
     has_need = {
         Need.SUMS: learns_by_sums(scheme.model),
         Need.POPULATION: roles.has_population(scheme),
@@ -179,6 +206,14 @@ def list_needs(scheme: Scheme) -> list[Need]:
         Need.ARCHIVE: scheme.train.archive is not None,
         Need.PRIVACY: scheme.train.privacy is not None,
         Need.MASKS: roles.is_masked(scheme),
+        Need.STAGE_CODEC: any(x.compression != NoCompression() for x in pipelines),
+        Need.BOTTLENECK: transformer is not None and transformer.boundary is not None,
+        Need.SOURCES: isinstance(scheme.data, Text) and bool(scheme.data.sources),
+        Need.PRODUCTS: scheme.train.remat == "products",
+        Need.EXPERTS: transformer is not None and transformer.experts is not None,
+        # A scheme does not say which library a plugin's module is written in, so a
+        # runner that cannot train one would have to refuse it once it is built.
+        Need.PYTORCH: isinstance(scheme.model, Imported),
     }
     return [need for need in Need if has_need[need]]
 

@@ -4,6 +4,9 @@ import contextlib
 import json
 import math
 import re
+import shutil
+import sys
+import threading
 from dataclasses import fields
 from pathlib import Path
 
@@ -17,13 +20,21 @@ from diamond.dsl.support import RUNNERS, SUPPORT, Need, get_cell, list_needs
 from diamond.dsl.vocabulary import FAMILIES, Local, Replicas, Scheme, Train
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from tests.helpers.studies import Consortium, write_table
+from diamond.runtime.cli.plugin import import_plugins
+from tests.helpers.deep_graphs import make_model, write_deep_model
+from tests.helpers.schemes import write_corpus
+from tests.helpers.studies import Consortium, _locked, write_table
 
 FILE = Path("a.diamond")
 TABLE = 'files = "site0.csv"; inputs = [age, dose]; categories = [ward]; target = sick'
 SPLIT = TABLE.replace("site0", "site{site}") + "; partition = files"
 SITES = "mesh { site = 2 }\nreplicas over site { compression = none; %s }"
 OVER = "mesh { site = 2 }\nparallelism { %s over site }"
+WEB = 'files = "corpus/web.jsonl"'
+MIXTURE = """sources = [
+  source(name = web, files = "corpus/web.jsonl", weight = 3),
+  source(name = code, files = "corpus/code.jsonl")
+]"""
 RATE = "train.optimizer.lr.peak"
 
 
@@ -45,6 +56,16 @@ def write_period(rule):
     )
 
 
+def write_transformer(model="", data=WEB, **others):
+    model = f"transformer {{ layers = 2; width = 8; heads = 2; context = 4; {model} }}"
+    data += '; tokenizer = "corpus/tokenizer.json"; separator = "end"'
+    return write_scheme(model=model, data=data, **others).replace("table {", "text {")
+
+
+def write_classifier(model):
+    return write_scheme(model=model).replace(f"table {{ {TABLE};", "digits {")
+
+
 # A scheme with each need and no other. A new row of the table fails without one.
 SCHEMES = {
     Need.SUMS: f"""
@@ -59,10 +80,7 @@ SCHEMES = {
     ),
     Need.ENSEMBLE: write_scheme(OVER % "ensemble"),
     Need.OFFLOAD: write_scheme(data=SPLIT, train="offload = optimizer"),
-    Need.STREAMED: write_scheme(
-        model="transformer { layers = 1; width = 8; heads = 2; context = 4 }",
-        train="offload = parameters",
-    ).replace(f"table {{ {TABLE};", "text {"),
+    Need.STREAMED: write_transformer(train="offload = parameters"),
     Need.BY_RATE: write_period("by_rate(longer = [2])"),
     Need.BY_LOSS: write_period("by_loss(longer = [2])"),
     Need.POLICY: write_scheme(SITES % "" + "\npolicy { every = 1 }", data=SPLIT),
@@ -81,7 +99,26 @@ SCHEMES = {
     Need.MASKS: write_scheme(
         SITES % "centralization = allreduce(masked = true)", data=SPLIT
     ),
+    # Under `launch` and `serve`, each of these two stages has a host of its own.
+    Need.STAGE_CODEC: write_transformer(
+        layout=OVER % "pipeline(microbatches = 2, compression = rotated)"
+    ),
+    Need.BOTTLENECK: write_transformer("boundary = bottleneck(width = 4)"),
+    Need.SOURCES: write_transformer(data=MIXTURE),
+    Need.PRODUCTS: write_transformer(train="remat = products"),
+    Need.EXPERTS: write_transformer("experts = 4"),
+    Need.PYTORCH: write_classifier('imported { folder = "base" }'),
 }
+PLUGIN = """
+import diamond
+from torch import nn
+
+
+@diamond.model
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, 10))
+"""
 # The command of each runner but `compile`, and its exit code for a refusal.
 COMMANDS = {
     "mesh": ("run a.diamond --out run", 2),
@@ -209,6 +246,9 @@ def try_engine(call, runner, steps=2):
 def try_serve(call, monkeypatch):
     Path("study").mkdir()
     study = Consortium(Path("study").resolve(), FILE.read_text(), monkeypatch)
+    shutil.copytree("base", study.folder / "base")
+    for site in range(2):
+        shutil.copytree("corpus", study.site_dir(site).parent / "corpus")
     assert study.train().steps == 2
     study.text = study.text.replace("steps = 2", "steps = 4")
     assert study.train_again().steps == 4
@@ -246,7 +286,8 @@ def try_compare_to(call):
 
 def try_plan(call):
     """Trains nothing: it fills the codec, if there is one, and the mesh trains that."""
-    FILE.write_text(FILE.read_text().replace("= none", "= auto"))
+    text = FILE.read_text().replace("= none", "= auto")
+    FILE.write_text(text.replace("= rotated", "= rotated(bits = auto)"))
     report, _ = ask(call, f"{COMMANDS['plan'][0]} --engine mesh --write")
     # It also writes the steps that its choice needs for the same loss.
     try_engine(call, "mesh", report["candidates"][0]["steps"] or 2)
@@ -265,10 +306,10 @@ def try_sweep(call, need):
     assert_status(call, second["best"]["run"], 2)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("need", "runner"), list_cells("works", "warns"))
-def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, runner):
-    FILE.write_text(SCHEMES[need])
+def try_runner(call, monkeypatch, need, runner):
+    Path("corpus").mkdir()
+    write_corpus(Path("corpus"))
+    write_deep_model(Path("base"), make_model(("tanh",) * 2))
     {
         "compile": lambda: try_compile(call, get_cell(need, runner).verdict == "warns"),
         "mesh": lambda: try_engine(call, runner),
@@ -280,3 +321,31 @@ def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, run
         "plan": lambda: try_plan(call),
         "sweep": lambda: try_sweep(call, need),
     }[runner]()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("need", "runner"), list_cells("works", "warns"))
+def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, runner):
+    FILE.write_text(SCHEMES[need])
+    try_runner(call, monkeypatch, need, runner)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_a_pytorch_module_has_the_row_of_an_imported_model(call, monkeypatch, runner):
+    pytest.importorskip("torch", reason="needs torch")
+    from diamond.runtime.hub.graphs import tracing
+
+    # The sites are threads here, and PyTorch cannot trace in two threads at once.
+    monkeypatch.setattr(tracing, "trace", _locked(tracing.trace, threading.RLock()))
+    monkeypatch.setattr("sys.path", [*sys.path])
+    Path("net.py").write_text(PLUGIN)
+    FILE.write_text(write_classifier("net { }"))
+    if runner in ("compile", "serve"):
+        import_plugins(("net.py",))
+
+    def call_with_plugin(line):
+        is_read = line.startswith("status") or runner in ("compile", "serve")
+        return call(line if is_read else f"{line} --plugin net.py")
+
+    try_runner(call_with_plugin, monkeypatch, Need.PYTORCH, runner)

@@ -21,7 +21,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from hypothesis import strategies as st
-from tokenizers import Tokenizer, models, pre_tokenizers
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import iter_findings
@@ -391,6 +390,9 @@ def _draw_mixture(rng: random.Random) -> Text:
 
 def write_corpus(folder: Path) -> None:
     """Writes three texts and their tokenizer. Most documents are shorter than a row."""
+    # Most tests that import this module need no extra.
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
     words = ["end", *"abcdefghijklmno"]
     tokenizer = Tokenizer(models.WordLevel({x: i for i, x in enumerate(words)}, "a"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()

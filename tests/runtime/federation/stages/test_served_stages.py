@@ -19,7 +19,6 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages import site as stage_site
 from diamond.runtime.federation.stages import study as stage_study
-from diamond.runtime.federation.stages.duties import SiteStageDuties
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
@@ -28,7 +27,7 @@ from tests.helpers.chats import make_byte_tokenizer
 from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND, TEXT, Run, simulate, write_scheme
-from tests.helpers.studies import PATIENCE, Consortium, KilledError, _locked, kill
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fp64")]
 CASES = {
@@ -73,10 +72,6 @@ def open_study(folder, monkeypatch, num_sites=None, **settings):
     for name in ("words.txt", "tokenizer.json"):
         shutil.copy(folder / name, folder / "all")
         shutil.move(folder / name, folder / "site0")
-    lock = threading.RLock()  # Orbax mixes up the operations of two threads.
-    for name in ("save", "restore"):
-        method = _locked(getattr(SiteStageDuties, name), lock)
-        monkeypatch.setattr(SiteStageDuties, name, method)
     monkeypatch.setattr(stage_study, "PART_BYTES", 2**10)
     return study
 
@@ -286,10 +281,6 @@ def open_imported(tmp_path, monkeypatch, num_sites, blocks, train=""):
     study = Consortium(tmp_path, text, monkeypatch, num_sites)
     for folder in (tmp_path, tmp_path / "all"):  # The sites fetch their copies.
         write_deep_model(folder / "base", make_model())
-    lock = threading.RLock()  # Orbax mixes up the operations of two threads.
-    for name in ("save", "restore"):
-        method = _locked(getattr(SiteStageDuties, name), lock)
-        monkeypatch.setattr(SiteStageDuties, name, method)
     return study
 
 
