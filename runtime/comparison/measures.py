@@ -16,6 +16,7 @@ from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import verify_scheme
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import (
@@ -114,8 +115,15 @@ def choose_engine(
     runs = estimate_runs(scheme, plan, machine, plan.steps)
     runs = [run for run in runs if engine in (None, run.engine)]
     if not runs:
-        raise InvalidSchemeError(f"`--engine {engine}` cannot run this scheme: omit it")
+        raise refuse_engine(scheme, engine)
     return min(runs, key=lambda run: run.seconds).engine
+
+
+def refuse_engine(scheme: Scheme, engine: Engine | None) -> InvalidSchemeError:
+    """Returns the error for an engine that cannot run a scheme, with any cause."""
+    causes = list_objections(scheme, engine) if engine else []
+    message = f"`--engine {engine}` cannot run this scheme: omit it"
+    return InvalidSchemeError("\n".join([message, *causes]))
 
 
 def find_target(entry: Entry, trainer: Trainer, num_seeds: int) -> Target:

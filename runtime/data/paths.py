@@ -120,7 +120,7 @@ def find_files(root: Path, pattern: str, *, skips_hidden: bool = False) -> list[
     if not paths:
         raise DataError(
             f"no file matches `{pattern}` in {root.absolute()}: mend the path, or give "
-            "`run` another folder as `--data-root`"
+            "another folder as `--data-root`, if the command has that option"
         )
     real_root = root.resolve()  # The root is resolved once for thousands of files.
     for path in paths:

@@ -35,6 +35,7 @@ from diamond.dsl.vocabulary import Local, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.session import open_joined_session, open_session
+from diamond.runtime.comparison.measures import refuse_engine
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
@@ -155,8 +156,7 @@ class Pricer:
             return Rejection(values, error)
         candidate = self.reprice(candidate, penalty)
         if not candidate.runs:
-            message = f"`--engine {self._engine}` cannot run this scheme: omit it"
-            return Rejection(values, InvalidSchemeError(message))
+            return Rejection(values, refuse_engine(scheme, self._engine))
         return candidate
 
     def reprice(self, candidate: Candidate, penalty: Penalty | None) -> Candidate:

@@ -67,7 +67,7 @@ def search_file(
     """
     check_fillable(source, overrides)
     decisions = list_decisions(find_holes(source, overrides))
-    scheme = _load_any(source, overrides, decisions)
+    scheme = load_any(source, overrides)
     check_support(scheme, "plan", InvalidSchemeError)
     linked = {link.axis for link in scheme.hardware}
     _check_links(source, overrides, decisions, linked)
@@ -186,12 +186,10 @@ def measure_best(search: Search, root: Path, seeds: int, note: LogFn = no_log) -
         )
 
 
-def _load_any(
-    source: Source, overrides: Sequence[str], decisions: Sequence[Decision]
-) -> Scheme:
+def load_any(source: Source, overrides: Sequence[str]) -> Scheme:
     """Returns the first legal scheme, to read what no hole affects."""
     errors = []
-    for values in iter_combinations(decisions):
+    for values in iter_combinations(list_decisions(find_holes(source, overrides))):
         try:
             return load_filled(source, overrides, values).scheme
         except SchemeError as error:

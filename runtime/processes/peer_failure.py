@@ -101,14 +101,24 @@ def report_aborts(
         where = f"; its log is in {log}" if output else " without a message"
         failure: Failure = NativeAbortError(f"native code aborted{where}")
         if any(marker in output for marker in PEER_LOSS_ABORTS):
-            # JAX names the process if its heartbeats stopped.
-            match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", output)
-            peer = f"process {match[1]}" if match else "another process"
-            failure = PeerLostError(f"{peer} was lost; JAX's log is in {log}")
+            failure = PeerLostError(f"{_name_lost(output)}; JAX's log is in {log}")
         set_exit_reason(str(failure))
         exit_with(failure)
 
     install_abort_handler(report_abort)
+
+
+def _name_lost(log: str) -> str:
+    """Says which processes were lost, if JAX's log lists those without a heartbeat."""
+    match = re.search(r"stopped sending heartbeats\):\n((?:\d+\n)+)", log)
+    if match is None:
+        return "another process was lost"
+    # The list also has the processes that exited because they had lost the first one,
+    # and its order does not tell which that was.
+    *others, last = sorted(match[1].split(), key=int)
+    if not others:
+        return f"process {last} was lost"
+    return f"processes {', '.join(others)} and {last} were lost"
 
 
 def report_native_log(exit_code: int, note: Callable[[str], None]) -> None:

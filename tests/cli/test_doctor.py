@@ -16,6 +16,7 @@ import pytest
 from diamond.compiler.program.attention import list_attention
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.load import load_text
+from diamond.runtime.cli.process import ProcessOptions
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.doctor import examination, hardware, training
@@ -378,3 +379,22 @@ def test_a_check_is_named_before_it_can_kill_the_process(call, monkeypatch):
     assert jax.__version__ in out
     assert out.splitlines()[-2].split()[:2] == ["devices", "passed"]
     assert out.splitlines()[-1].split() == ["zero"]
+
+
+def test_the_mesh_of_a_scheme_is_tested_before_it_is_planned(examine, tmp_path):
+    (tmp_path / "a.diamond").write_text(
+        "model mlp { }; data digits { }; mesh { site = 2 }\n"
+        "replicas over site { compression = auto }"
+    )
+    code, checks = examine("product", options=["a.diamond"])
+    assert code == 0 and "2 x cpu" in json.dumps(checks)
+
+
+def test_progress_stays_out_of_a_file_that_also_has_the_report(call, monkeypatch):
+    # Joining other processes leads descriptor 2 to a log of the native libraries.
+    joined = []
+    monkeypatch.setattr(ProcessOptions, "join", lambda *_: joined.append(1) or ALONE)
+    monkeypatch.setattr("os.path.sameopenfile", lambda *_: not joined)
+    monkeypatch.setattr("diamond.runtime.console.progress_bar.open_progress", None)
+    code, out, _ = call("doctor", "--only", "product")
+    assert code == 0 and joined and "passed" in out

@@ -337,3 +337,9 @@ def test_a_chart_replaces_only_a_chart(call, file, tmp_path):
     chart.write_text("<svg>mine</svg>")
     assert call("plan", file, "--plot", chart)[0] == 2
     assert chart.read_text() == "<svg>mine</svg>"
+
+
+def test_an_engine_says_why_it_cannot_run_a_scheme(call, file):
+    spikes = "--set", "train.skip_spikes=6"
+    code, _, err = call("plan", file, "--engine", "actors", *spikes)
+    assert code == 1 and "`skip_spikes` with `--engine actors` is not built" in err

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary import Axis
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
@@ -114,7 +115,7 @@ def doctor(
     """
     process = ProcessOptions(**process_values)
     is_quiet = bool(process.process_id) or process.supervisor_pid is not None
-    axes = load_scheme(file, (), quiet=is_quiet)[0].mesh if file else ()
+    axes = _read_mesh(file, is_quiet) if file else ()
     if axes:
         if num_devices not in (None, size := math.prod(axis.size for axis in axes)):
             raise SetupError(f"the mesh of {file} has {size} devices: omit --devices")
@@ -128,6 +129,8 @@ def doctor(
 
     with process.report_to_supervisor() as heartbeat:
         claim_gpu_memory()
+        # This is asked first, since joining leads descriptor 2 to a log.
+        has_one_output = os.path.sameopenfile(1, 2)
         peers = process.join("the doctor", heartbeat)
         with freeze_imports():
             from diamond.runtime.console.progress import NoProgress
@@ -145,7 +148,7 @@ def doctor(
             )
         writes_text = peers.rank == 0 and output_format != "json"
         # In one place with the report, the progress would cut into its unfinished line.
-        is_silent = peers.rank or (writes_text and os.path.sameopenfile(1, 2))
+        is_silent = peers.rank or (writes_text and has_one_output)
         progress = NoProgress() if is_silent else open_progress(sys.stderr)
 
         def write(text: str) -> None:
@@ -172,3 +175,18 @@ def doctor(
             # exit in that way after a failure.
             exit_with_failure(failure)
         raise failure
+
+
+def _read_mesh(file: str, is_quiet: bool) -> tuple[Axis, ...]:
+    """Returns a scheme's mesh, even if the scheme still has an `auto` for `plan`."""
+    from diamond.dsl import holes
+    from diamond.dsl.check.checker import read_unchecked
+    from diamond.dsl.load import parse_with_overrides
+    from diamond.dsl.syntax.source_file import read_source
+
+    source = read_source(file)
+    if not holes.find_holes(source):
+        return load_scheme(file, (), quiet=is_quiet)[0].mesh
+    # `plan` needs the links that this command measures, so it comes second.
+    holes.check_fillable(source)
+    return read_unchecked(parse_with_overrides(source, ()).file)[0].mesh

@@ -82,6 +82,7 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Also plot the candidates' time against the bandwidth: .png, .pdf or .svg.",
 )
+@options.data_root
 @options.overrides
 @plugins
 @options.output_format
@@ -94,6 +95,7 @@ def plan(
     measure: bool,
     num_seeds: int,
     plot_path: Path | None,
+    data_root: str | None,
     overrides: tuple[str, ...],
     output_format: str,
 ) -> None:
@@ -141,7 +143,7 @@ def plan(
     from diamond.dsl import holes
     from diamond.dsl.syntax.source_file import read_source
 
-    source, root = read_source(file), Path(file).parent
+    source = read_source(file)
     # Before the slow import of JAX, so that errors in the file appear immediately.
     holes.check_fillable(source, overrides)
     if write:
@@ -149,9 +151,12 @@ def plan(
     if plot_path:
         plot_path = prepare_chart(plot_path, "plan")
     with freeze_imports():
+        from diamond.runtime.assembly.homes import open_root
         from diamond.runtime.planning import planner, report
 
     goal = _make_goal(objective, budgets)._replace(engine=engine)
+    scheme = planner.load_any(source, overrides)
+    root = open_root(data_root or Path(file).parent, scheme, print_note)
     search = planner.search_file(source, overrides, root, goal, print_note)
     if measure:
         planner.measure_best(search, root, num_seeds, print_note)
@@ -176,7 +181,7 @@ def plan(
         if holes.list_unwritable(source, overrides):
             state += ", once each `auto` stands there and not in --set"
         overrides = _add_choice(source, overrides, rows[0])
-    steps = _iter_next_steps(file, overrides, search, rows[0])
+    steps = _iter_next_steps(file, data_root, overrides, search, rows[0])
     print_note("\n".join(["", state, *steps]))
 
 
@@ -241,7 +246,11 @@ def _add_choice(
 
 
 def _iter_next_steps(
-    file: str, overrides: Sequence[str], search: "Search", row: "Row"
+    file: str,
+    data_root: str | None,
+    overrides: Sequence[str],
+    search: "Search",
+    row: "Row",
 ) -> Iterator[str]:
     """Yields the commands that check and train the choice, and what to know of it."""
     from diamond.dsl.support import list_objections
@@ -255,7 +264,8 @@ def _iter_next_steps(
     files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     shared += [word for each in files for word in ("--plugin", each)]
     is_lossy = any(iter_lossy_exchanges(scheme)) or any(iter_excesses(scheme))
-    if is_lossy and not list_objections(scheme, "compare_to"):
+    # `compare` finds the data only beside the scheme.
+    if is_lossy and not data_root and not list_objections(scheme, "compare_to"):
         words = ["diamondc", "compare", file, "--plain", "--to", "loss"]
         machine = search.pricer.machine
         # `compare` trains the stages of a pipeline on one mesh, to the same losses.
@@ -272,6 +282,7 @@ def _iter_next_steps(
     if engine == "actors":
         words = ["diamondc", "launch", file, "--engine", "actors"]
         words += ["--hosts", str(hosted.num_hosts if hosted else scheme.mesh[0].size)]
+    words += ["--data-root", data_root] if data_root else []
     yield "to train it to that loss:"
     yield f"  {shlex.join([*words, *shared])}"
     if scheme.accelerator is not None:

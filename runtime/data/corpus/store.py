@@ -47,6 +47,7 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.readers.records import get_suffix
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.storage.bucket_paths import is_copy
 from diamond.runtime.system.background import (
     map_in_background,
     repeat_in_background,
@@ -200,7 +201,9 @@ def _run_jobs(jobs: Sequence["_Job"], folder: Path, log: LogFn) -> None:
     if (total_bytes := sum(job.num_bytes for job in jobs)) >= MIN_REPORTED_BYTES:
         count = format_count(sum(len(job.paths) for job in jobs), "file")
         size = format_bytes(total_bytes)
-        log(f"preparing the tokens of {count}, {size}, in {folder} (first run only)")
+        # A note would show a bucket's local copy as its URL, where nothing is written.
+        place = "this host's cache" if is_copy(folder) else folder
+        log(f"preparing the tokens of {count}, {size}, in {place} (first run only)")
 
     def report() -> None:
         done = format_bytes(sum(job.num_bytes for job in jobs if job.is_done))

@@ -130,6 +130,22 @@ def test_a_scheme_is_planned_with_its_data_in_the_bucket(memory, tmp_path, comma
     assert run_guarded(diamondc, [command, str(file), "--data-root=s3://lab/a"]) == 0
 
 
+def test_plan_reads_the_bucket_and_passes_it_on(memory, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("diamond.runtime.data.corpus.store.MIN_REPORTED_BYTES", 0)
+    memory.store.put("a/x.txt", b"abc" * 1000)
+    file = tmp_path / "a.diamond"
+    file.write_text(
+        "model transformer { width = 8; heads = 1; layers = 1; context = 8 }\n"
+        'data text { files = "x.txt" }; train { remat = auto }\n'
+        "hardware { device = a100 }"
+    )
+    assert run_guarded(diamondc, ["plan", str(file), "--data-root=s3://lab/a"]) == 0
+    notes = capsys.readouterr().err
+    assert f"diamondc run {file} --data-root s3://lab/a" in notes
+    # The tokens are never written to the bucket.
+    assert "in this host's cache (first run only)" in notes
+
+
 def test_a_scheme_that_misses_its_bucket_is_told_of_the_root(tmp_path):
     path = tmp_path / "a.diamond"
     text = 'scheme a\nmodel transformer { }\ndata text { files = "%s" }\n'

@@ -82,6 +82,7 @@ def run_until(action, folder, *arguments, variables=None):
     ("log", "code", "told"),
     [
         (LOST + "(stopped sending heartbeats):\n3\n@ 0x7f", 75, "process 3"),
+        (LOST + "(stopped sending heartbeats):\n3\n2\nThe", 75, "processes 2 and 3"),
         (LOST + "Socket closed", 75, "another process"),
         (THROWN + "'gloo::IoException'\n  what(): Read error", 75, "another process"),
         ("malloc(): corrupted", 134, "native code aborted"),
