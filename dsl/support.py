@@ -146,12 +146,7 @@ SUPPORT = {
         "actors serve": Cell("not yet", "a member would not report its skipped steps"),
     },
     Need.ARCHIVE: {
-        "compile mesh reference actors compare compare_to plan": WORKS,
-        "serve": Cell(
-            "not yet",
-            "sites keep only their latest checkpoints",
-            "use `diamondc launch`",
-        ),
+        "compile mesh reference actors serve compare compare_to plan": WORKS,
         "sweep": Cell("never", "it deletes most trials' checkpoints", "remove it"),
     },
     Need.PRIVACY: {

@@ -120,7 +120,8 @@ data_root = click.option(
     callback=_locate_configs,
     metavar="DIR",
     help="Where the scheme's data and weights are: a directory, s3://BUCKET/FOLDER or "
-    "gs://BUCKET/FOLDER; by default, the scheme's directory.",
+    "gs://BUCKET/FOLDER; by default, the scheme's directory, or for `join` the "
+    "current one.",
 )
 
 DEFAULT_RESTARTS = 3
@@ -165,6 +166,16 @@ branch_from = click.option(
     "runs/a/checkpoints/step-00001000, which may be in a bucket. The optimizer and the "
     "order of the data go on from that step, and the other run is only read. Settings "
     "may differ as when resuming. The same command later resumes the new run.",
+)
+
+served_branch_from = click.option(
+    "--branch-from",
+    type=LocalPath(),
+    metavar="CHECKPOINT",
+    help="Start a new run in --out from a checkpoint that the sites keep of another "
+    "served run, such as runs/a/checkpoints/step-00001000. The coordinator and each "
+    "site name it within their own directory of that run, and the sites need new "
+    "invitations. Settings may differ as when resuming.",
 )
 
 tensorboard = click.option(

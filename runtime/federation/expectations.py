@@ -71,6 +71,14 @@ def _is_saved(value: Any) -> bool:
     )
 
 
+def shorten_saved(saved: list[list[Any]]) -> list[list[Any]]:
+    """Returns the newest of a site's checkpoints, as many as it may announce.
+
+    With `train.archive`, a site can have any number, but resumes from a recent one.
+    """
+    return saved[-MAX_SAVED_STEPS:]
+
+
 def _is_sketch(value: Any) -> bool:
     """Returns whether a value is two finite floats, as `Study.start_sketch` is."""
     is_pair = type(value) is list and [*map(type, value)] == [float, float]

@@ -20,7 +20,12 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
-from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
+from diamond.runtime.storage.run_layout import (
+    ARCHIVED,
+    DISCLOSURES,
+    RunDirectory,
+    is_archive_due,
+)
 from diamond.runtime.training.saving.run_store import WAY_OUT, open_store
 
 # These are keys in a checkpoint's metadata.
@@ -97,11 +102,23 @@ class ModelStore:
 
     def save(self, state: State, history: str | None, *, is_common: bool) -> None:
         """Saves a state, whose model is that of all sites if `is_common`."""
-        self.checkpoints.discard_after(int(state.step))
-        self._write(state, history, is_common)
+        step, every = int(state.step), self._study.session.scheme.train.archive
+        self.checkpoints.discard_after(step)
+        is_due = is_archive_due(self.checkpoints.all_steps(), step, every)
+        self._write(state, history, is_common, is_archived=is_due)
 
-    def _write(self, state: State, history: str | None, is_common: bool) -> None:
-        self._store.save(state, **{HISTORY: history, IS_COMMON: is_common})
+    def _write(
+        self,
+        state: State,
+        history: str | None,
+        is_common: bool,
+        *,
+        is_archived: bool = False,
+    ) -> None:
+        # A step that is kept for good remains so when it is written again.
+        is_archived |= self._store.run.is_archived(int(state.step))
+        meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
+        self._store.save(state, **meta)
         self._store.wait()
 
     def update_scheme(self, state: State) -> None:
@@ -142,11 +159,15 @@ class ModelStore:
         latest one. A later checkpoint with an outdated scheme could make it miss this
         model. The checkpoints after `step` are therefore deleted, unless that of
         `last_step` has the current scheme, in which case only those after `last_step`
-        are.
+        are. Nor is any deleted up to the last one that is kept for good.
         """
         state = self._study.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)
         has_ended = self._has_current_scheme(last_step)
-        self.checkpoints.discard_after(last_step if has_ended else step)
+        steps = (x for x in self.checkpoints.all_steps() if x <= last_step)
+        archived = filter(self._store.run.is_archived, steps)
+        self.checkpoints.discard_after(
+            max([last_step if has_ended else step, *archived])
+        )
         self.checkpoints.best_step = step
         self._write(state, None, is_common=True)

@@ -92,6 +92,7 @@ class Offer(Message, kind="scheme"):
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
         model: The size and digest of each file of an imported model, if there is one.
         hosts: The number of sites, if each is one stage of a replica of a pipeline.
+        origin: `[step, history]` of the checkpoint that the run branches from, if any.
         plugins: The digest of each plugin by its file name. No code is ever sent.
     """
 
@@ -102,6 +103,7 @@ class Offer(Message, kind="scheme"):
     tokenizer: str | None = None
     model: Any = None
     hosts: int | None = None
+    origin: Any = None
     plugins: dict[str, Any] = field(kw_only=True)
 
 

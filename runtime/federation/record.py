@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP, is_archive_due
 from diamond.runtime.storage.sites import VERSION, check_version
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
@@ -59,6 +59,9 @@ class Record:
             comparison of all sites' tables, followed by the sites' own doubts.
         hosts: The number of sites, if each is one stage of a replica of a pipeline, as
             `--hosts` has asked for. It is None in all other runs.
+        archived: `[step, history]` of the checkpoints that the sites keep for good.
+        origin: `[step, history]` of another run's checkpoint, if this run has branched
+            from it.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -77,6 +80,8 @@ class Record:
     num_restarts: int = 0
     doubts: list[str] = field(default_factory=list)
     hosts: int | None = None
+    archived: list[list[Any]] = field(default_factory=list)
+    origin: list[Any] | None = None
 
     def __post_init__(self) -> None:
         # A stored record of version 1 has no `scans`, so they are taken from
@@ -89,7 +94,7 @@ class Record:
         """Forgets the sites' descriptions, and all that was trained with them."""
         self.gathered, self.scans, self.marks = {}, {}, {}
         self.saved, self.left_out, self.result = [], [], None
-        self.doubts = []
+        self.doubts, self.archived, self.origin = [], [], None
         self.num_restarts += 1
 
     def add_change(self, site: int, what: str) -> None:
@@ -109,14 +114,33 @@ class Record:
             change["step"] = step
         return changes
 
-    def add_saved(self, step: int, history: str, best_step: int | None) -> None:
+    def add_saved(
+        self,
+        step: int,
+        history: str,
+        best_step: int | None,
+        archive_every: int | None = None,
+    ) -> None:
         """Records a checkpoint, and forgets those that the sites then delete.
 
-        The sites keep only their newest checkpoints, and that of `best_step`.
+        The sites keep only their newest checkpoints, and that of `best_step`. Those
+        that they keep for good are recorded apart, since no run returns to them.
         """
         saved = [*(entry for entry in self.saved if entry[0] < step), [step, history]]
+        self.archived = [entry for entry in self.archived if entry[0] < step]
+        if is_archive_due([x for x, _ in saved], step, archive_every):
+            self.archived.append([step, history])
         best = [entry for entry in saved[:-MAX_TO_KEEP] if entry[0] == best_step]
         self.saved = best + saved[-MAX_TO_KEEP:]
+
+    @property
+    def is_new_branch(self) -> bool:
+        """Whether the run has no checkpoint but the one that it has branched from."""
+        return self.saved == [self.origin]
+
+    def advise_on_missing(self, usual: str) -> str:
+        """Returns the way out for sites that lack the latest checkpoint."""
+        return "join with --branch-from" if self.is_new_branch else usual
 
     def find_history(self, step: int) -> str | None:
         """Returns the history of the recorded checkpoint of `step`, if there is one."""

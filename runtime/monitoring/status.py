@@ -22,6 +22,7 @@ from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.federation.record import read_record
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import show_urls
@@ -206,6 +207,9 @@ def read_status(run_dir: Path) -> RunStatus:
     for saved in saved_steps:
         with contextlib.suppress(OSError):  # Resuming reports a damaged checkpoint.
             archived += [saved] * run.is_archived(saved)
+    with contextlib.suppress(SetupError):  # `serve` reports a damaged record.
+        # A coordinator has only a record of the checkpoints that its sites keep.
+        archived += [saved for saved, _ in read_record(run_dir).archived]
     return RunStatus(
         run=show_urls(run_dir),
         scheme=str(info.get("scheme")),

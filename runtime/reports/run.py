@@ -82,7 +82,8 @@ def report_run(run_dir: Path) -> Report:
             sections.append(describe_flow(flow, read_gaps(run_dir), label))
     except Failure as error:
         warnings.append(f"The model's results are missing: {error}")
-    if type(start := meta.get(BRANCHED_AT)) is int:
+    start = served.origin[0] if served.origin else meta.get(BRANCHED_AT)
+    if type(start) is int:
         warnings.append(f"This run branched from another one after step {start:,}.")
     for record in iter_records(run.metrics, ["changed"]):
         warnings.append(f"Settings changed after step {record['step']:,}.")

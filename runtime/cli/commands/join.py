@@ -58,6 +58,8 @@ _STAGE_WARNING = (
 @options.policy
 @site_data
 @options.out
+@options.data_root
+@options.served_branch_from
 @click.option(
     "--yes",
     "agrees",
@@ -79,6 +81,8 @@ def join(
     policy_file: str | None,
     descriptions: Descriptions | None,
     out: Path | None,
+    data_root: str | None,
+    branch_from: Path | None,
     agrees: bool,
     agreed_by: str | None,
     dry_run: bool,
@@ -193,6 +197,8 @@ def join(
         timeout=heartbeat_timeout,
         who=f"{agreed_by} as {_name_account()}" if agreed_by else _name_account(),
         descriptions=descriptions,
+        data_root=data_root,
+        branch_from=branch_from,
     )
     claim_gpu_memory()
     progress = open_progress(sys.stderr)

@@ -33,6 +33,7 @@ from diamond.runtime.failures import InvalidSchemeError
     "free one.",
 )
 @options.out
+@options.served_branch_from
 @click.option(
     "--hosts",
     "num_hosts",
@@ -70,6 +71,7 @@ def serve(
     file: str,
     listen: str,
     out: Path | None,
+    branch_from: Path | None,
     num_hosts: int | None,
     min_sites: int | None,
     refit: bool,
@@ -97,6 +99,11 @@ def serve(
     exchanges only with the same stage of the other replicas. This machine holds all
     messages of an exchange at once. At the end, it fetches the stages of all replicas
     that may differ, and keeps their mean. A robust mean is refused.
+
+    With train.archive, each site keeps its own part of those checkpoints for good.
+    `diamondc status` lists them here too, but only the sites have the files, so here
+    their paths serve only for --branch-from. A run with privacy, a policy, masks or
+    learning by sums cannot branch.
 
     Ctrl-C has the sites save, and stops. After that or a crash, the same command
     resumes, and the sites return by themselves. Requires the extra `sites`.
@@ -151,6 +158,7 @@ def serve(
             timeout=heartbeat_timeout,
             patience=patience,
             refits=refit,
+            branch_from=branch_from,
             run=run,
             plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
             log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,

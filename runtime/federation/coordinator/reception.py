@@ -220,7 +220,6 @@ class Reception:
             guest.owed.allow(expect_fetch(self.listing))
         record, digest = self.record, digest_tokenizer(self.tokenizer or None)
         about = record.scheme, record.run, record.format, record.num_restarts
-        offer = protocol.Offer(
-            *about, digest, self.listing or None, record.hosts, plugins=self._plugins
-        )
+        more = self.listing or None, record.hosts, record.origin
+        offer = protocol.Offer(*about, digest, *more, plugins=self._plugins)
         self.send(guest, offer)

@@ -27,7 +27,7 @@ from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
-from diamond.runtime.federation import model_transfer, protocol
+from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.coordinator.changes import RestartError
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.coordinator.reception import Reception
@@ -51,7 +51,7 @@ from diamond.runtime.federation.study import (
 )
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.storage.masks import mark_masked
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
@@ -82,6 +82,7 @@ class ServeOptions:
         plugins: The digest of each plugin, from `digest_plugins`.
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
+        branch_from: A checkpoint of another served run, from which this one starts.
         run: The result of `open_run` for `run_dir`, if the caller holds it already.
     """
 
@@ -95,6 +96,7 @@ class ServeOptions:
     plugins: Mapping[str, str] = field(default_factory=dict)
     log: MetricsCallback | None = None
     refits: bool = False
+    branch_from: Path | None = None
     run: RunDirectory | None = None
 
 
@@ -116,6 +118,10 @@ def serve_sites(
         RunInterruptedError: If a signal stopped the run before its last step.
     """
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
+    if options.branch_from:
+        branches.check_branch(scheme)
+        origin, _ = split_checkpoint(options.branch_from)
+        num_hosts = num_hosts or recall_hosts(scheme, origin)
     serving = choose_serving(scheme, num_hosts)
     if options.refits and not find_regime(scheme.model).step_reads_all_rows:
         raise SetupError("--refit is for learning by sums: raise `steps` to train on")
@@ -178,7 +184,9 @@ def _serve(
         )
         signals = stack.enter_context(record_stop_signals())
         advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
-        if record.saved and study:
+        if record.is_new_branch:
+            advice += ", and have them join with --branch-from"
+        elif record.saved and study:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
             if min_sites == num_sites:
                 advice = "they resume once all are back"
@@ -240,6 +248,8 @@ def _open_record(
     scheme, record = serving.scheme, read_record(run.path)
     if not record.scheme and run.list_saved_steps():
         raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
+    if options.branch_from:
+        record = branches.branch_record(record, options.branch_from, run.path)
     refits = options.refits and record.result is not None
     if record.saved:
         serving.adopt(record, run.path)

@@ -167,9 +167,11 @@ class SiteTransport:
         if 0 < len(holders) < self._num_witnesses:
             self._note(describe_few_holders(step, len(holders), self._num_witnesses))
         if not holders:
+            advice = self._record.advise_on_missing(
+                "if all have lost it, start anew in another directory with --out"
+            )
             self._note(
-                f"waiting for a site that has the checkpoint of step {step:,}; if all "
-                "have lost it, start anew in another directory with --out"
+                f"waiting for a site that has the checkpoint of step {step:,}; {advice}"
             )
         return holders
 
@@ -427,9 +429,8 @@ class SiteTransport:
         is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
         if not is_new or site.history != self._history:
             return False
-        self._record.add_saved(
-            site.instruction.step, site.history, site.instruction.best_step
-        )
+        given, every = site.instruction, self._study.session.scheme.train.archive
+        self._record.add_saved(given.step, site.history, given.best_step, every)
         self._reception.save_record()
         return True
 

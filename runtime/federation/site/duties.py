@@ -24,6 +24,7 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.federation.expectations import shorten_saved
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.protocol import MetricSums, SiteReady, require
 from diamond.runtime.federation.site.catch_up import IdleState
@@ -94,7 +95,7 @@ class SiteDuties:
 
     def announce(self) -> SiteReady:
         """Returns the message that says what the site would train, and from where."""
-        study, saved = self._study, self._models.list_histories()
+        study, saved = self._study, shorten_saved(self._models.list_histories())
         return SiteReady(saved, study.digest, study.start_sketch, held=[])
 
     def read_shard(self, shard_id: int) -> Batch:

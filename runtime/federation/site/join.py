@@ -15,6 +15,7 @@ A site that is a stage of a pipeline trains as `stages/site.py` describes.
 import contextlib
 import random
 import time
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,11 +26,13 @@ from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.roles import warm_up_island
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.assembly.homes import open_root
 from diamond.runtime.assembly.methods import open_batches
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.old_formats import CURRENT, Rules, find_rules
 from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
 from diamond.runtime.federation import model_transfer, protocol
+from diamond.runtime.federation.branches import check_branch
 from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.model_store import ModelStore
@@ -203,7 +206,7 @@ class _Site:
         if state.file.accepted != state.dialog.digest:
             state.file.result = None
         state.file.run = offer.run
-        state.num_restarts = offer.restarts
+        state.num_restarts, state.origin = offer.restarts, offer.origin
         if state.num_restarts != state.file.num_restarts:
             self._training = state.file.result = None
 
@@ -233,6 +236,13 @@ class _Site:
         hosted = find_served_pipeline(scheme, num_hosts)
         num_sites = hosted.num_hosts if hosted else scheme.mesh[0].size
         require(site < num_sites, f"a scheme that has no site {site}")
+        if state.options.branch_from:
+            check_branch(scheme, has_policy=bool(state.options.policies))
+        if state.options.data_root:
+            # A later stage has no use for the data, which may be a terabyte.
+            needed = replace(scheme, data=None) if hosted and site else scheme
+            root = open_root(state.options.data_root, needed, state.progress.note)
+            state.options = replace(state.options, root=root)
         policies = collect_policies(scheme, state.run.path, state.options.policies)
         state.meter.policies = policies
         check_budgets(scheme, state.run.path, policies, state.progress.note)
@@ -280,7 +290,7 @@ class ReplicaSite:
         statistics = describe_statistics(scheme, study.session.data, has_digests=False)
         disclosures = list_disclosures(study, statistics, policies.values())
         self._models = ModelStore(study, state.run, note, disclosures)
-        state.follow_restart(self._models.discard)
+        state.prepare_checkpoints(self._models.discard)
         self._models.recover(has_changed)
         saved_step = state.open_log(scheme, study.num_steps)
         batches = open_batches(study.session, state.run, policies, note, is_served=True)

@@ -13,6 +13,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.federation.branches import copy_checkpoint
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
     Identity,
@@ -23,7 +24,7 @@ from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.meter import Meter
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.metrics import MetricsLog
 
 
@@ -44,6 +45,8 @@ class JoinOptions:
         who: The person or account that agrees, for the log.
         descriptions: The site's own file that says how to read its table, if there is
             one.
+        data_root: A directory or a bucket's folder that takes the place of `root`.
+        branch_from: The site's checkpoint of another run, from which this one starts.
     """
 
     root: Path
@@ -55,6 +58,8 @@ class JoinOptions:
     timeout: float = 30.0
     who: str = ""
     descriptions: Descriptions | None = None
+    data_root: str | None = None
+    branch_from: Path | None = None
 
 
 class SiteState:
@@ -66,6 +71,7 @@ class SiteState:
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
         num_restarts: How often the coordinator has started the run anew.
+        origin: `[step, history]` of the checkpoint that the run branches from, if any.
         log: The site's metrics, once `open_log` has been called.
     """
 
@@ -95,6 +101,11 @@ class SiteState:
         )
         self.tokenizer: str | None = None
         self.num_restarts = 0
+        self.origin: Any = None
+        if options.branch_from and not self.file.accepted:
+            # The coordinator knows the site's data by a digest with the origin's salt.
+            origin_dir, _ = split_checkpoint(options.branch_from)
+            self.file.salt = read_site_file(origin_dir).salt
 
     def agree(self, scheme: Scheme, preview: AnyPreview, scan: Any) -> None:
         """Obtains the consent to the study, and notes it in the site's file."""
@@ -102,8 +113,8 @@ class SiteState:
         self.file.accepted = self.dialog.digest
         self.file.write(self.run.path)
 
-    def follow_restart(self, discard: Callable[[], None]) -> None:
-        """Discards the checkpoints if the coordinator has started the run anew."""
+    def prepare_checkpoints(self, discard: Callable[[], None]) -> None:
+        """Discards the checkpoints of a run that starts anew, or copies a branch's."""
         if self.num_restarts != self.file.num_restarts:
             self.progress.note(
                 "the study starts anew, on the data that the sites have now"
@@ -111,6 +122,9 @@ class SiteState:
             discard()
             self.file.num_restarts = self.num_restarts
             self.file.write(self.run.path)
+        if (checkpoint := self.options.branch_from) and not self.run.list_saved_steps():
+            copy_checkpoint(checkpoint, self.origin, self.run)
+            self.progress.note(f"branching from {checkpoint}")
 
     def open_log(self, scheme: Scheme, num_steps: int) -> int:
         """Opens the site's metrics, and returns the step of its latest checkpoint."""

@@ -22,6 +22,7 @@ from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES
 from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.storage.run_layout import ARCHIVED, is_archive_due
 from diamond.runtime.training.saving.run_store import RunStore
 
 
@@ -72,7 +73,10 @@ class SiteStageDuties:
             # count as the newest, and the only one that all sites have could be lost.
             store.checkpoints.discard_after(self._saved_step)
             store.checkpoints.best_step = instruction.best_step
-            store.save(state, **{HISTORY: self._get_history()})
+            every = self._study.session.scheme.train.archive
+            steps = store.checkpoints.all_steps()
+            is_kept = is_archive_due(steps, instruction.step, every)
+            store.save(state, **{HISTORY: self._get_history(), ARCHIVED: is_kept})
             store.wait()
         self._saved_step = instruction.step
         self._mailbox.link.send(Saved(instruction.step))

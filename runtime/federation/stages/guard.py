@@ -24,7 +24,7 @@ from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.actors.stages.step import ACTIVATIONS
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.expectations import MAX_NUMBER
+from diamond.runtime.federation.expectations import MAX_NUMBER, shorten_saved
 from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.site.guard import FinishedError
 from diamond.runtime.federation.stages.exchanges import ExchangeAllowance
@@ -71,7 +71,7 @@ class StageGuard:
         match message:
             case Ready():
                 self._begin()
-                saved = self._list_saved()
+                saved = shorten_saved(self._list_saved())
                 message = protocol.SiteReady(
                     saved, study.digest, study.start_sketch, []
                 )

@@ -106,7 +106,7 @@ class StageSite:
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
         self.max_bytes = max(posted, study.get_exchanges(self._stage).max_result_bytes)
-        state.follow_restart(self._discard)
+        state.prepare_checkpoints(self._discard)
         state.open_log(hosted.scheme, study.num_steps)
         self._prepare()
 

@@ -246,10 +246,11 @@ class StageTransport:
         # sites delete their checkpoints, so the user has to decide on that.
         if self._record.saved and not self._list_common():
             del self._members[member]
-            reason = (
-                f"lacks its stage's checkpoint of step {self._record.saved[-1][0]:,}: "
+            step = self._record.saved[-1][0]
+            advice = self._record.advise_on_missing(
                 "join with the run directory that has it, or serve with another --out"
             )
+            reason = f"lacks its stage's checkpoint of step {step:,}: {advice}"
             self._reception.drop(guest, reason)
             return
         if is_new:
@@ -295,6 +296,7 @@ class StageTransport:
         self._timer.note_pause(now - self._save_began, now)
         # The record already has a checkpoint from which the sites have started.
         if not (given.restores and given.step):
-            self._record.add_saved(given.step, self._history, given.best_step)
+            every = self._study.session.scheme.train.archive
+            self._record.add_saved(given.step, self._history, given.best_step, every)
             self._reception.save_record()
         return True

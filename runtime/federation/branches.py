@@ -1,0 +1,133 @@
+"""Starts a served run from a checkpoint of another one, as for a decay of the rate.
+
+The checkpoints of a served run are at its sites, and no state crosses a link for a
+*branch*. The coordinator copies its record of the first run, the *origin*, and each
+site its own checkpoint. The branch then goes on as a resumed run does. A site's user
+has to name the checkpoint, so a coordinator cannot reach into a site's other runs.
+"""
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.runtime.checkpoints import frozen, manifest
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import (
+    RunDirectory,
+    format_step_name,
+    split_checkpoint,
+)
+
+
+def check_branch(scheme: Scheme, *, has_policy: bool = False) -> None:
+    """Raises `SetupError` if a served run of this scheme cannot be a branch."""
+    if has_policy or scheme.policy or scheme.train.privacy:
+        raise SetupError(
+            "a run with `privacy` or a `policy` cannot branch, since its directory "
+            "records what it has spent: raise `steps` to train on"
+        )
+    # Masks rest on keys that belong to one run, and sums have no rate to decay.
+    if is_masked(scheme) or learns_by_sums(scheme.model):
+        raise SetupError("a run with masks or sums cannot branch: omit --branch-from")
+
+
+def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
+    """Returns the record of a branch, given the one that `run_dir` has so far.
+
+    Raises:
+        SetupError: If the sites keep no such checkpoint, or `run_dir` has another run.
+    """
+    origin_dir, step = split_checkpoint(checkpoint)
+    origin = read_record(origin_dir)
+    kept = dict([*origin.archived, *origin.saved])
+    if record.scheme:
+        # The origin may have been deleted since, and then only the step is compared.
+        own_step, history = record.origin or (0, None)
+        if step != own_step or kept.get(step, history) != history:
+            raise SetupError(
+                f"{run_dir} has a run that did not branch from {checkpoint}: choose a "
+                "new directory with --out, or omit --branch-from to resume that run"
+            )
+        return record
+    if step not in kept:
+        folder = RunDirectory(origin_dir).checkpoints
+        paths = [str(folder / format_step_name(x)) for x in sorted(kept)[-10:]]
+        advice = "name RUN/checkpoints/step-NNNNNNNN of a run that was served here"
+        advice = "\n  ".join(["name one, such as", *paths]) if paths else advice
+        raise SetupError(f"{checkpoint} is no checkpoint that the sites keep: {advice}")
+    entry = [step, kept[step]]
+    return replace(
+        origin,
+        run=record.run,
+        origin=entry,
+        saved=[entry],
+        archived=[x for x in origin.archived if x == entry],
+        result=None,
+        has_model=False,
+        served=[],
+        changes=[],
+        num_restarts=0,
+    )
+
+
+def copy_checkpoint(
+    checkpoint: Path, wanted: list[Any] | None, run: RunDirectory
+) -> None:
+    """Gives a site's new run directory the checkpoint from which the branch starts.
+
+    Args:
+        checkpoint: The one that the site's user has named.
+        wanted: `[step, history]` of the one that the coordinator starts from, if any.
+        run: The site's run directory.
+
+    Raises:
+        SetupError: If the two differ, or the files cannot be copied.
+    """
+    if wanted is None:
+        raise SetupError(
+            "the coordinator's run is no branch: omit --branch-from, or have it served "
+            "with that option in a new directory"
+        )
+    origin_dir, step = split_checkpoint(checkpoint)
+    origin = RunDirectory(origin_dir)
+    if step not in origin.list_saved_steps():
+        raise SetupError(
+            f"{checkpoint} is no checkpoint at this site: name "
+            "RUN/checkpoints/step-NNNNNNNN, which `diamondc status` lists"
+        )
+    meta = manifest.read_manifest(checkpoint).meta
+    if [step, meta.get(HISTORY)] != wanted:
+        raise SetupError(
+            f"the coordinator branches from another checkpoint than {checkpoint}: name "
+            "that of the same run and step"
+        )
+    with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
+        if origin.blocks.exists():
+            shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
+        for name in filter(None, [meta.get(frozen.META_KEY), checkpoint.name]):
+            _share_folder(origin.checkpoints / name, run.checkpoints / name)
+
+
+def _share_folder(source: Path, target: Path) -> None:
+    """Copies a checkpoint's folder, replacing what an interrupted copy has left."""
+    shutil.rmtree(target, ignore_errors=True)
+    # The manifest comes last, since a folder counts as complete once it has that file.
+    all_but_manifest = shutil.ignore_patterns(manifest.NAME)
+    shutil.copytree(source, target, ignore=all_but_manifest, copy_function=_share_file)
+    files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
+
+
+def _share_file(source: str, target: str) -> None:
+    # A checkpoint's files never change, so a hard link serves and takes no space.
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)

@@ -1,0 +1,105 @@
+"""A served run keeps checkpoints for good, and another one branches from them."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation import branches
+from diamond.runtime.federation.expectations import EXPECT_READY, shorten_saved
+from diamond.runtime.federation.record import Record
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.monitoring.status import read_status
+from diamond.runtime.reports.run import report_run
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.studies import PATIENCE, Consortium, write_scheme
+from tests.runtime.federation.stages.test_served_stages import open_replicas
+
+STEP_4 = "checkpoints/step-00000004"
+DECAY = "adam(lr = warmup_stable_decay(peak = 0.01, warmup = 1, decay_steps = 3))"
+
+
+def test_the_coordinator_branches_only_from_what_the_sites_keep(tmp_path):
+    first = Record(scheme="a")
+    for step in 2, 4, 6, 8, 10, 12, 14:
+        first.add_saved(step, "h", None, archive_every=5)
+    # The checkpoint after a multiple is kept, if a round has none at the multiple.
+    assert first.archived == [[6, "h"], [10, "h"]]
+    (tmp_path / "sites").mkdir()
+    first.write(tmp_path)
+
+    def branch(record, step):
+        path = tmp_path / f"checkpoints/step-{step:08}"
+        return branches.branch_record(record, path, tmp_path / "b")
+
+    new = branch(Record(), 6)
+    assert new.saved == [new.origin] == [[6, "h"]] and new.run != first.run
+    assert branch(new, 6) is new
+    with pytest.raises(SetupError, match=r"(?s)sites keep.*00006.*00010.*00012"):
+        branch(Record(), 8)
+    for record in new, first:
+        with pytest.raises(SetupError, match="did not branch from"):
+            branch(record, 10)
+
+
+def test_a_site_with_many_kept_checkpoints_is_still_admitted():
+    saved = shorten_saved([[step, "h"] for step in range(1000)])
+    assert EXPECT_READY.fields["saved"](saved) and saved[-1] == [999, "h"]
+
+
+def test_a_branch_cannot_spend_a_budget_twice():
+    scheme, *_ = load_text(write_scheme(""))
+    branches.check_branch(scheme)
+    with pytest.raises(SetupError, match="records what it has spent"):
+        branches.check_branch(scheme, has_policy=True)
+
+
+def move_on(study, name):
+    """Has the coordinator and the sites use new run directories."""
+    study.run_dir = study.folder / name
+    study.site_dir = lambda site: study.folder / f"site{site}" / name
+    study.invitations.clear()
+    study.coordinator.notes.clear()
+    study._futures.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+@pytest.mark.parametrize("has_stages", [True, False])
+def test_a_branch_ends_as_a_shorter_run_does(has_stages, tmp_path, monkeypatch):
+    train, rule = "checkpoint = 2; archive = 4", "consistency = local(every = 2)"
+    if has_stages:
+        more = f"replicas over site {{ {rule} }}"
+        settings = {"train": train, "more": more, "optimizer": DECAY, "steps": 12}
+        study = open_replicas(tmp_path, monkeypatch, **settings)
+    else:
+        text = write_scheme(rule, train=train, steps=12)
+        text = text.replace("adam(lr = 0.03)", DECAY)
+        study = Consortium(tmp_path, text, monkeypatch)
+    study.train(num_hosts=study.num_sites)
+    sites = range(study.num_sites)
+    origins = [*map(study.site_dir, sites), study.run_dir]
+    assert [read_status(x).archived for x in origins] == [(4, 8, 12)] * len(origins)
+
+    move_on(study, "branch")
+    study.text = study.text.replace("steps = 12", "steps = 8")
+    study.start(partial(study.join, 0, branch_from=origins[0] / f"{STEP_4[:-1]}8"))
+    with pytest.raises(SetupError, match="from another checkpoint"):
+        study.serve(branch_from=origins[-1] / STEP_4)
+    study._futures.clear()
+    study.coordinator.notes.clear()
+    futures = [
+        study.start(partial(study.join, x, branch_from=origins[x] / STEP_4))
+        for x in sites
+    ]
+    result = study.serve(branch_from=origins[-1] / STEP_4)
+    assert all(x.result(PATIENCE).steps == result.steps == 8 for x in futures)
+    assert "after step 4." in " ".join(report_run(study.run_dir).warnings)
+    assert read_status(origins[0]).archived == (4, 8, 12)
+    branched = read_run(study.run_dir).tensors
+
+    move_on(study, "short")
+    study.train(num_hosts=study.num_sites)
+    np.testing.assert_equal(dict(branched), dict(read_run(study.run_dir).tensors))
