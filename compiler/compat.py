@@ -242,10 +242,25 @@ def compile_on_call(
         leaves, tree = jax.tree.flatten(arguments)
         key = tree, *((jax.typeof(x), getattr(x, "sharding", None)) for x in leaves)
         if (program := programs.get(key)) is None:
-            program = programs[key] = compile_traced(jitted.trace(*arguments), mesh)
+            # JAX may rename a sharding between two steps, as by dropping an axis of
+            # size 1. Compiling for the new name would stall the run's second step.
+            known = (x for other, x in [*programs.items()] if _are_alike(key, other))
+            program = next(known, None) or compile_traced(
+                jitted.trace(*arguments), mesh
+            )
+            programs[key] = program
         return program(*arguments)
 
     return call
+
+
+def _are_alike(key: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
+    """Returns whether two calls' arguments have equal types, and lie alike."""
+    return key[0] == other[0] and all(
+        kind == other_kind
+        and (a == b or bool(a and b and a.is_equivalent_to(b, kind.ndim)))
+        for (kind, a), (other_kind, b) in zip(key[1:], other[1:], strict=True)
+    )
 
 
 def _lower(
