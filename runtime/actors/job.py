@@ -23,10 +23,9 @@ from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory
+from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory, is_archive_due
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.saving.run_store import open_store
-from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
@@ -142,11 +141,8 @@ class Job:
     def make_meta(self, step: int, left_out: Sequence[int]) -> dict[str, Any]:
         """Returns a checkpoint's record of the skipped batches, and of `archive`."""
         meta = SkippedBatches(tuple(left_out)).to_meta()
-        # A round may end past a multiple of `archive`, or the member that should save
-        # there may be lost. The next checkpoint is then kept in its place.
-        earlier = (x for x in self.store.checkpoints.all_steps() if x < step)
         every = self.session.scheme.train.archive
-        is_archived = crosses_multiple(max(earlier, default=0), step, every)
+        is_archived = is_archive_due(self.store.checkpoints.all_steps(), step, every)
         return {**meta, ARCHIVED: True} if is_archived else meta
 
 

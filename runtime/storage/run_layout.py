@@ -85,7 +85,8 @@ def parse_step_name(name: str) -> int | None:
 def is_archive_due(saved_steps: Iterable[int], step: int, every: int | None) -> bool:
     """Returns whether a new checkpoint is the first at or past a multiple of `every`.
 
-    A round may end past such a multiple, and its checkpoint is then kept for good.
+    A round may end past a multiple of `train.archive`, or the member that should save
+    there may be lost. The next checkpoint is then kept for good in its place.
 
     Example:
         >>> is_archive_due([4, 8], 12, every=10), is_archive_due([8, 12], 16, every=10)
