@@ -44,6 +44,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
     split_checkpoint,
 )
+from diamond.runtime.storage.sites import list_archived_at_sites
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories
 from diamond.runtime.tasks.user_code.user_parts import make_plugin_model
@@ -115,6 +116,11 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
     run = RunDirectory(run_dir)
     reader = CheckpointReader(run.checkpoints)
     if named_step is not None and named_step not in (steps := [*reader.all_steps()]):
+        if named_step in list_archived_at_sites(run_dir):
+            raise SetupError(
+                f"only the sites of {run_dir} keep step {named_step}: name the run "
+                "itself for its final model, or serve a branch with --branch-from"
+            )
         raise SetupError(
             f"{run_dir} has no checkpoint of step {named_step}: its steps are "
             f"{', '.join(map(str, steps)) or 'none'}"

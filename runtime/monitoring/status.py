@@ -22,7 +22,6 @@ from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.federation.record import read_record
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import show_urls
@@ -36,7 +35,11 @@ from diamond.runtime.storage.run_layout import (
     TRIAL_PREFIX,
     RunDirectory,
 )
-from diamond.runtime.storage.sites import read_presence, read_site_names
+from diamond.runtime.storage.sites import (
+    list_archived_at_sites,
+    read_presence,
+    read_site_names,
+)
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
@@ -203,13 +206,10 @@ def read_status(run_dir: Path) -> RunStatus:
     seconds_left = None
     if state == "training" and total_steps and step_seconds:
         seconds_left = step_seconds * (total_steps - step)
-    masks, archived = read_masks(run_dir), []
+    masks, archived = read_masks(run_dir), list_archived_at_sites(run_dir)
     for saved in saved_steps:
         with contextlib.suppress(OSError):  # Resuming reports a damaged checkpoint.
             archived += [saved] * run.is_archived(saved)
-    with contextlib.suppress(SetupError):  # `serve` reports a damaged record.
-        # A coordinator has only a record of the checkpoints that its sites keep.
-        archived += [saved for saved, _ in read_record(run_dir).archived]
     return RunStatus(
         run=show_urls(run_dir),
         scheme=str(info.get("scheme")),

@@ -23,6 +23,7 @@ from diamond.runtime.storage.untrusted_json import check_type, parse_json
 VERSION = 3
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"
+RECORD_FILE, MAX_RECORD_BYTES = "sites/record.json", 2**28
 
 
 def check_version(content: Any, path: Path) -> dict[str, Any]:
@@ -41,6 +42,14 @@ def read_site_names(run_dir: Path) -> dict[str, str]:
             site: x for site, x in parse_json(data)["names"].items() if x.isprintable()
         }
     return {}
+
+
+def list_archived_at_sites(run_dir: Path) -> list[int]:
+    """Returns the steps that a coordinator's sites keep for good, if any."""
+    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+        data = files.read_regular(run_dir, RECORD_FILE, MAX_RECORD_BYTES)
+        return [check_type(int, step) for step, _ in parse_json(data)["archived"]]
+    return []
 
 
 def label_sites(run_dir: Path, *sites: int) -> str:

@@ -34,6 +34,8 @@ def test_the_coordinator_branches_only_from_what_the_sites_keep(tmp_path):
         path = tmp_path / f"checkpoints/step-{step:08}"
         return branches.branch_record(record, path, tmp_path / "b")
 
+    with pytest.raises(SetupError, match=r"only the sites of .* keep step 6"):
+        read_run(tmp_path / "checkpoints/step-00000006")
     new = branch(Record(), 6)
     assert new.saved == [new.origin] == [[6, "h"]] and new.run != first.run
     assert branch(new, 6) is new
@@ -83,23 +85,26 @@ def test_a_branch_ends_as_a_shorter_run_does(has_stages, tmp_path, monkeypatch):
     origins = [*map(study.site_dir, sites), study.run_dir]
     assert [read_status(x).archived for x in origins] == [(4, 8, 12)] * len(origins)
 
-    move_on(study, "branch")
+    move_on(study, "short")
     study.text = study.text.replace("steps = 12", "steps = 8")
-    study.start(partial(study.join, 0, branch_from=origins[0] / f"{STEP_4[:-1]}8"))
+    study.train(num_hosts=study.num_sites)
+    expected = dict(read_run(study.run_dir).tensors)
+
+    # The sites of the branch find their data only through `data_root`.
+    move_on(study, "branch")
+    for path in tmp_path.glob("site*/[!.]*.*"):
+        path.unlink()
+    join = partial(study.join, data_root=str(tmp_path / "all"))
+    study.start(partial(join, 0, branch_from=origins[0] / "checkpoints/step-00000008"))
     with pytest.raises(SetupError, match="from another checkpoint"):
         study.serve(branch_from=origins[-1] / STEP_4)
     study._futures.clear()
     study.coordinator.notes.clear()
     futures = [
-        study.start(partial(study.join, x, branch_from=origins[x] / STEP_4))
-        for x in sites
+        study.start(partial(join, x, branch_from=origins[x] / STEP_4)) for x in sites
     ]
     result = study.serve(branch_from=origins[-1] / STEP_4)
     assert all(x.result(PATIENCE).steps == result.steps == 8 for x in futures)
     assert "after step 4." in " ".join(report_run(study.run_dir).warnings)
     assert read_status(origins[0]).archived == (4, 8, 12)
-    branched = read_run(study.run_dir).tensors
-
-    move_on(study, "short")
-    study.train(num_hosts=study.num_sites)
-    np.testing.assert_equal(dict(branched), dict(read_run(study.run_dir).tensors))
+    np.testing.assert_equal(dict(read_run(study.run_dir).tensors), expected)
