@@ -76,7 +76,7 @@ def make_study(num_replicas=1):
 
     Any replicas exchange `UPDATE` twice in each step.
     """
-    train = SimpleNamespace(checkpoint=2, privacy=None)
+    train = SimpleNamespace(archive=None, checkpoint=2, privacy=None)
     plan = SimpleNamespace(axes=[Axis("site", num_replicas)], exchanges=())
     calls = [(True, [Contribution("all-gather", *VALUES)])] * 2 * (num_replicas > 1)
     program = SimpleNamespace(
