@@ -55,8 +55,20 @@ def make_mesh(
     machine for one. See `arrange_devices` for the layout and for `by_process`.
     """
     guard_cache()
+    omit_source_locations(devices)
     grid = arrange_devices(sizes, devices, by_process=by_process)
     return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
+
+
+def omit_source_locations(devices: Sequence[jax.Device]) -> None:
+    """Keeps Python's files and lines out of programs for the CPUs of several processes.
+
+    Under JAX 0.12, two processes exchange values only if their programs are equal,
+    including these locations. Hosts that have installed Diamond in different folders,
+    or that compile a step from different lines, would wait for each other for ever.
+    """
+    if len({x.process_index for x in devices}) > 1 and devices[0].platform == "cpu":
+        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def make_abstract_mesh(
