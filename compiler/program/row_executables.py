@@ -107,8 +107,12 @@ class RowExecutables(Executables):
             with jax.default_device(find_host()):
                 leaves = jax.tree.leaves(lowering.init_params(key))
             for index, position in enumerate(sorted(t.leaf for t in self._tables)):
-                x = np.array(leaves[position])
-                given[index] = put_global_array(x, x.shape, shardings[index])
+                x = np.asarray(leaves[position])
+                table = put_global_array(x, x.shape, shardings[index])
+                # A CPU may only borrow NumPy's memory, which a step cannot update in
+                # place. The first step would then hold the table twice.
+                is_on_cpu = all(each.platform == "cpu" for each in table.devices())
+                given[index] = jnp.copy(table) if is_on_cpu else table
         missing = [index for index, x in enumerate(given) if x is None]
 
         def init_missing(key: jax.Array) -> Arrays:
