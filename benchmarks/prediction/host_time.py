@@ -28,7 +28,7 @@ from diamond.compiler.plan import Message
 RATE, BURST_BYTES = "10gbit", "32768"
 # Values in the operand: one message that is all overhead, and one of 1 MiB.
 SIZES = (256, 2**18)
-TURNS = 40
+TURNS = 100
 
 
 def main() -> None:

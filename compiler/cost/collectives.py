@@ -12,19 +12,21 @@ from diamond.compiler.plan.transports import (
     is_scattered_directly,
 )
 
-# gloo and TCP run on one thread of the host, like the start of a step, so that is the
-# unit of their processor time. `benchmarks/prediction/host_time.py` measured it for
-# each kind of collective, and for the bytes, on 2 and 4 hosts with `--unlimited`. A
-# link that `tc` shapes takes the processor over twice as long for each byte.
-# The hosts shared their cores with other work, so these figures are rough.
+# gloo and TCP run on one thread of the host, as does the Python code that starts a
+# step. So their processor time is counted in multiples of `Machine.step_seconds`, here
+# called starts. `benchmarks/prediction/host_time.py` measured it for each kind of
+# collective, and for the bytes, on 2 and 4 hosts with `--unlimited`. A link that `tc`
+# shapes takes the processor over twice as long for each byte.
+# These are means over both numbers of hosts, although an all-to-all costs about five
+# times as much among four as between two.
 _STARTS = {
-    "all-reduce": 0.9,
-    "all-gather": 0.6,
-    "all-to-all": 1.0,
-    "reduce-scatter": 1.9,
+    "all-reduce": 2.7,
+    "all-gather": 1.0,
+    "all-to-all": 1.6,
+    "reduce-scatter": 3.4,
     "collective-permute": 0.6,
 }
-_BYTES_PER_START = 1_000_000
+_BYTES_PER_START = 750_000
 
 
 class HostTime(NamedTuple):

@@ -192,15 +192,15 @@ def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
 def test_twins_cost_the_host_a_copy_of_each_tensor_and_a_start(engine, copying):
     machine = replace(CPU, step_seconds=0.5)
     step = estimate_step_time(plan_of(words.Pipelined()), machine, engine)
-    gloo = 0.5 * (0.9 + 400 / 1_000_000) if engine == "mesh" else 0
+    gloo = 0.5 * (2.7 + 400 / 750_000) if engine == "mesh" else 0
     assert step.coding["host"] == approx(0.24 + copying + gloo)
 
 
-@pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (16e6, 0.0004)])
+@pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (16e6, 0.00053)])
 def test_gloo_copies_its_bytes_while_the_link_transmits(bandwidth, added):
     plan = plan_of(axis=replace(HOST, bandwidth=bandwidth))
     step = estimate_step_time(plan, replace(CPU, step_seconds=1.0))
-    assert step.seconds == approx(2 + 0.24 + 0.9 + added, abs=2e-5)
+    assert step.seconds == approx(2 + 0.24 + 2.7 + added, abs=2e-5)
     assert estimate_step_time(plan, replace(GPU, step_seconds=1.0)).coding == approx(
         {"host": 0.24}
     )
