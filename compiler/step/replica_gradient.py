@@ -294,7 +294,8 @@ class ShardedModel:
         """Differentiates one microbatch, given full parameters."""
         if self.pipeline is None:
             gradient_fn = make_gradient_fn(self._scaled_loss)
-            # The layers of a split model would send their messages once for each tile.
+            # Layers that are sharded over devices, as under `tensor`, would send their
+            # messages once for each tile.
             may_tile = self.task.prefers_tiles and self.groups == UNSHARDED
             count = count_tiles(*batch[INPUTS_KEY].shape) if may_tile else 1
             result = accumulate_gradients(gradient_fn, params, variables, batch, count)

@@ -222,6 +222,10 @@ def add_activation_memory(
         return plan
     # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)
+    # Several devices may be in several processes, which take no tiles. The estimate
+    # assumes that, since it then errs on the high side.
+    if plan.num_devices > 1:
+        task = task._replace(prefers_tiles=False)
     step = trace_step(plan, task, batch_shapes, due, device)
     plan = _add_idle_shares(plan, step.jaxpr, is_on_cpu)
     return _add_temporaries(plan, step, is_on_cpu)

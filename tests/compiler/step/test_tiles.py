@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.compiler.step import accumulation, replica_gradient
 from diamond.dsl.load import load_text
 from diamond.runtime.reference import ReferenceEngine
@@ -76,3 +77,13 @@ def test_a_step_in_tiles_equals_the_reference(monkeypatch, name):
         np.testing.assert_allclose(*losses, rtol=1e-10)
         assert program.certify()
     assert counts == ({expected} if expected else set())
+
+
+def test_the_memory_of_several_devices_is_estimated_without_tiles(monkeypatch):
+    text = SCHEME.format(model="", train="", rest=MESH % "zero(stage = 1)")
+    program = diamond.compile(load_text(text.replace("fp64", "fp32"))[0])
+    replica_gradient._jit_gradient.cache_clear()
+    monkeypatch.setattr(replica_gradient, "count_tiles", None)
+    plan, shapes = program.plan, program.executables.batch_shapes
+    estimated = add_activation_memory(plan, program.task, shapes)
+    assert sum(x.bytes for x in estimated.memory) > sum(x.bytes for x in plan.memory)
