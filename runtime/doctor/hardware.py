@@ -27,12 +27,18 @@ from diamond.runtime.planning.probes import measure_accelerator
 from diamond.runtime.processes import Peers, placement
 from diamond.runtime.targets import describe_mismatch
 
-# The operand of a collective grows until an all-reduce takes `_LONG_SECONDS`, so that a
-# fast link is filled and a slow one does not hold up the command.
-_OPERAND_BYTES = (2**15, 2**18, 2**21, 2**24, 2**27)
+# The operand of a collective grows until an all-reduce takes `_LONG_SECONDS` more than
+# twice its latency. So a fast or distant link is filled, and a slow one does not hold
+# up the command.
+_OPERAND_BYTES = tuple(2**power for power in range(15, 28, 2))
 _LONG_SECONDS = 0.02
 # The latency is timed on a chain of all-reduces, as one would mostly time its launch.
 _CHAIN_LENGTH = 16
+# Their operand has this many values for each device. gloo sends an operand in two
+# pieces for each device, and would skip the round trips of pieces that are empty.
+_CHAIN_WIDTH = 2
+# So many halvings find a bandwidth to far more than the four digits that are kept.
+_NUM_BISECTIONS = 40
 
 
 def start_devices(num_devices: int | None, peers: Peers) -> list[jax.Device]:
@@ -171,9 +177,13 @@ def check_collectives(mesh: Mesh, axis: str, peers: Peers) -> Result:
             x = jnp.sin(lax.psum(x, axis))  # The sine keeps XLA from merging the sums.
         return x
 
+    short_seconds = measure(chain, _CHAIN_WIDTH) / _CHAIN_LENGTH
     for num_bytes in _OPERAND_BYTES:
         width = math.ceil(num_bytes / 4 / size)
-        if measure(collectives["all-reduce"], width) > _LONG_SECONDS:
+        if (
+            measure(collectives["all-reduce"], width)
+            > _LONG_SECONDS + 2 * short_seconds
+        ):
             break
     wrong = [
         kind
@@ -181,7 +191,6 @@ def check_collectives(mesh: Mesh, axis: str, peers: Peers) -> Result:
         if not all(shard.data for shard in is_right.addressable_shards)
     ]
     seconds = {kind: measure(f, width) for kind, f in collectives.items()}
-    short_seconds = measure(chain, 1) / _CHAIN_LENGTH
     # A process returns only now, since the others have needed it for the timing.
     if wrong:
         return Result("wrong", f"a device got wrong values from {', '.join(wrong)}")
@@ -209,17 +218,23 @@ def fit_link(
         {'bits_per_second': 4800.0, 'latency_seconds': 0.5}
     """
 
-    def estimate(elements: int, latency: float) -> float:
-        axis = MeshAxis("axis", size, bandwidth=1.0, latency=latency)
+    def estimate(elements: int, bandwidth: float, latency: float) -> float:
+        axis = MeshAxis("axis", size, bandwidth=bandwidth, latency=latency)
         message = Message("all-reduce", "f32", elements)
         return estimate_message_seconds(message, axis, transport)
 
-    # Other load on the machine can make the short time as long as the long one.
-    sending_seconds = max(seconds - short_seconds, seconds / 10)
-    return {
-        "bits_per_second": estimate(elements, latency=0.0) / sending_seconds,
-        "latency_seconds": short_seconds / estimate(0, latency=1.0),
-    }
+    latency = short_seconds / estimate(0, bandwidth=1.0, latency=1.0)
+    low, high = 1.0, 1e15
+    # Other load on the machine can lengthen the short time so much that the latency
+    # alone would explain the long one, which would leave no limit on the bandwidth.
+    seconds = max(seconds, 1.1 * estimate(elements, high, latency))
+    # gloo sends a part of its bytes while it waits out the latency, so the two times
+    # cannot simply be subtracted. The bandwidth is found by bisection instead.
+    for _ in range(_NUM_BISECTIONS):
+        middle = math.sqrt(low * high)
+        is_too_slow = estimate(elements, middle, latency) > seconds
+        low, high = (middle, high) if is_too_slow else (low, middle)
+    return {"bits_per_second": float(f"{low:.4g}"), "latency_seconds": latency}
 
 
 def format_hardware(mesh: Mesh, device: str, axes: Mapping[str, Result]) -> str:

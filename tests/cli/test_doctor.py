@@ -13,6 +13,8 @@ import click
 import jax
 import pytest
 
+from diamond.compiler.plan import MeshAxis, Message
+from diamond.compiler.plan.transports import estimate_message_seconds
 from diamond.compiler.program.attention import list_attention
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.load import load_text
@@ -398,3 +400,19 @@ def test_progress_stays_out_of_a_file_that_also_has_the_report(call, monkeypatch
     monkeypatch.setattr("diamond.runtime.console.progress_bar.open_progress", None)
     code, out, _ = call("doctor", "--only", "product")
     assert code == 0 and joined and "passed" in out
+
+
+@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize(("bandwidth", "elements"), [(1e7, 2**15), (5e8, 2**21)])
+def test_a_link_is_found_again_from_its_times(size, bandwidth, elements):
+    axis = MeshAxis("axis", size, bandwidth=bandwidth, latency=0.01)
+    long, short = (
+        estimate_message_seconds(Message("all-reduce", "f32", count), axis, "gloo")
+        for count in (elements, 0)
+    )
+    link = hardware.fit_link(size, elements, long, short, "gloo")
+    assert [*link.values()] == pytest.approx([bandwidth, 0.01], rel=1e-3)
+
+
+def test_a_disturbed_latency_leaves_the_bandwidth_finite():
+    assert hardware.fit_link(2, 2**22, 0.03, 0.01, "gloo")["bits_per_second"] < 1e11
