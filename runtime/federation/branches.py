@@ -26,6 +26,11 @@ from diamond.runtime.storage.run_layout import (
     split_checkpoint,
 )
 
+_WITHOUT_IT = (
+    "A site that has a whole replica and was away at that step can omit --branch-from, "
+    "and then gets the model from the others"
+)
+
 
 def check_branch(scheme: Scheme, *, has_policy: bool = False) -> None:
     """Raises `SetupError` if a served run of this scheme cannot be a branch."""
@@ -34,9 +39,13 @@ def check_branch(scheme: Scheme, *, has_policy: bool = False) -> None:
             "a run with `privacy` or a `policy` cannot branch, since its directory "
             "records what it has spent: raise `steps` to train on"
         )
-    # Masks rest on keys that belong to one run, and sums have no rate to decay.
+    # Masks rest on keys that belong to one run. A model that learns by sums, such as a
+    # regression, has no learning rate that a branch could change.
     if is_masked(scheme) or learns_by_sums(scheme.model):
-        raise SetupError("a run with masks or sums cannot branch: omit --branch-from")
+        raise SetupError(
+            "a run with `masked = true`, or of a model that learns by sums, cannot "
+            "branch: omit --branch-from"
+        )
 
 
 def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
@@ -64,6 +73,12 @@ def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
         advice = "\n  ".join(["name one, such as", *paths]) if paths else advice
         raise SetupError(f"{checkpoint} is no checkpoint that the sites keep: {advice}")
     entry = [step, kept[step]]
+    # A site whose data has changed since that step has the new data from the branch's
+    # start on. Such a change gets its step once the site trains.
+    changes = [
+        x if x["step"] is not None and x["step"] < entry[0] else x | {"step": None}
+        for x in origin.changes
+    ]
     return replace(
         origin,
         run=record.run,
@@ -73,9 +88,22 @@ def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
         result=None,
         has_model=False,
         served=[],
-        changes=[],
+        changes=changes,
         num_restarts=0,
     )
+
+
+def find_origin(checkpoint: Path) -> RunDirectory:
+    """Returns the run of a site's checkpoint, or raises `SetupError` if it has none."""
+    origin_dir, step = split_checkpoint(checkpoint)
+    origin = RunDirectory(origin_dir)
+    if step not in origin.list_saved_steps():
+        raise SetupError(
+            f"{checkpoint} is no checkpoint at this site: name "
+            "RUN/checkpoints/step-NNNNNNNN, which `diamondc status` lists. "
+            f"{_WITHOUT_IT}"
+        )
+    return origin
 
 
 def copy_checkpoint(
@@ -96,23 +124,18 @@ def copy_checkpoint(
             "the coordinator's run is no branch: omit --branch-from, or have it served "
             "with that option in a new directory"
         )
-    origin_dir, step = split_checkpoint(checkpoint)
-    origin = RunDirectory(origin_dir)
-    if step not in origin.list_saved_steps():
-        raise SetupError(
-            f"{checkpoint} is no checkpoint at this site: name "
-            "RUN/checkpoints/step-NNNNNNNN, which `diamondc status` lists"
-        )
-    meta = manifest.read_manifest(checkpoint).meta
-    if [step, meta.get(HISTORY)] != wanted:
+    origin, saved = find_origin(checkpoint), manifest.read_manifest(checkpoint)
+    if [saved.step, saved.meta.get(HISTORY)] != wanted:
         raise SetupError(
             f"the coordinator branches from another checkpoint than {checkpoint}: name "
-            "that of the same run and step"
+            f"that of the same run and step. {_WITHOUT_IT}"
         )
     with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
         if origin.blocks.exists():
             shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
-        for name in filter(None, [meta.get(frozen.META_KEY), checkpoint.name]):
+        # Frozen weights, such as the base under LoRA, lie beside the step's folder.
+        frozen_name = frozen.read_reference(saved).directory
+        for name in filter(None, [frozen_name, checkpoint.name]):
             _share_folder(origin.checkpoints / name, run.checkpoints / name)
 
 

@@ -128,7 +128,7 @@ class Record:
         """Records a checkpoint, and forgets those that the sites then delete.
 
         The sites keep only their newest checkpoints, and that of `best_step`. Those
-        that they keep for good are recorded apart, since no run returns to them.
+        that they keep for good are recorded apart, since only a branch starts from one.
         """
         saved = [*(entry for entry in self.saved if entry[0] < step), [step, history]]
         self.archived = [entry for entry in self.archived if entry[0] < step]

@@ -13,7 +13,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.federation.branches import copy_checkpoint
+from diamond.runtime.federation.branches import copy_checkpoint, find_origin
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
     Identity,
@@ -24,7 +24,7 @@ from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.meter import Meter
-from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import MetricsLog
 
 
@@ -103,9 +103,10 @@ class SiteState:
         self.num_restarts = 0
         self.origin: Any = None
         if options.branch_from and not self.file.accepted:
-            # The coordinator knows the site's data by a digest with the origin's salt.
-            origin_dir, _ = split_checkpoint(options.branch_from)
-            self.file.salt = read_site_file(origin_dir).salt
+            # The coordinator recognizes the site's data by a hash, into which the site
+            # mixes a secret `salt`. With another salt than in the run that this one
+            # branches from, the same data would seem to have changed.
+            self.file.salt = read_site_file(find_origin(options.branch_from).path).salt
 
     def agree(self, scheme: Scheme, preview: AnyPreview, scan: Any) -> None:
         """Obtains the consent to the study, and notes it in the site's file."""

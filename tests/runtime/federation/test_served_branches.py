@@ -27,6 +27,7 @@ def test_the_coordinator_branches_only_from_what_the_sites_keep(tmp_path):
         first.add_saved(step, "h", None, archive_every=5)
     # The checkpoint after a multiple is kept, if a round has none at the multiple.
     assert first.archived == [[6, "h"], [10, "h"]]
+    first.changes = [{"site": x, "what": "", "step": x} for x in (4, 8)]
     (tmp_path / "sites").mkdir()
     first.write(tmp_path)
 
@@ -38,6 +39,7 @@ def test_the_coordinator_branches_only_from_what_the_sites_keep(tmp_path):
         read_run(tmp_path / "checkpoints/step-00000006")
     new = branch(Record(), 6)
     assert new.saved == [new.origin] == [[6, "h"]] and new.run != first.run
+    assert [x["step"] for x in new.changes] == [4, None]
     assert branch(new, 6) is new
     with pytest.raises(SetupError, match=r"(?s)sites keep.*00006.*00010.*00012"):
         branch(Record(), 8)
@@ -69,9 +71,12 @@ def move_on(study, name):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
+@pytest.mark.filterwarnings("ignore:D153")
+@pytest.mark.parametrize("adapt", ["", "; adapt = lora(rank = 2)"])
 @pytest.mark.parametrize("has_stages", [True, False])
-def test_a_branch_ends_as_a_shorter_run_does(has_stages, tmp_path, monkeypatch):
-    train, rule = "checkpoint = 2; archive = 4", "consistency = local(every = 2)"
+def test_a_branch_ends_as_a_shorter_run_does(has_stages, adapt, tmp_path, monkeypatch):
+    train = f"checkpoint = 2; archive = 4{adapt}"
+    rule = "consistency = local(every = 2)"
     if has_stages:
         more = f"replicas over site {{ {rule} }}"
         settings = {"train": train, "more": more, "optimizer": DECAY, "steps": 12}
