@@ -57,7 +57,7 @@ def restore_params():
 
 
 def test_no_release_is_missing():
-    assert set(RELEASES) >= {"322861fb", "bfcea373", "0.2.0", "0.3.0"}
+    assert set(RELEASES) >= {"322861fb", "bfcea373", "0.2.0", "0.3.0", "0.4.0"}
 
 
 def test_status(expected, call_json):
