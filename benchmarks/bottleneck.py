@@ -32,6 +32,7 @@ from typing import NamedTuple
 import jax
 
 import diamond
+from benchmarks.failures import NotMeasuredError
 from benchmarks.frontier.contenders import (
     AVERAGE_DECAY,
     FIRST_LR,
@@ -140,10 +141,6 @@ def train(trial: Trial, target: Target, steps: int) -> list[Point]:
             yield partial(judge, state)
 
     return [(s, round(x, 4)) for s, x in follow(iter_judges(), target, SPACING)]
-
-
-class NotMeasuredError(LookupError):
-    """The journal lacks a curve, and nothing may be trained."""
 
 
 def remember(journal: Journal, run: Train | None) -> Train:

@@ -34,10 +34,11 @@ import argparse
 import itertools
 from pathlib import Path
 
+from benchmarks.failures import NotMeasuredError
 from benchmarks.frontier import footing
 from benchmarks.frontier.contenders import FRESH_SEEDS
 from benchmarks.stage_contest import curves, estimates, hosts, report
-from benchmarks.stage_contest.results import JOURNAL, NotMeasuredError, Results
+from benchmarks.stage_contest.results import JOURNAL, Results
 from benchmarks.stage_contest.trials import CONTENDERS, RATES, tune
 
 # What each command may measure; see `Results`.

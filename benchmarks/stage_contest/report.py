@@ -4,9 +4,10 @@ import contextlib
 import statistics
 from collections.abc import Iterator
 
+from benchmarks.failures import NotMeasuredError
 from benchmarks.frontier.contenders import FRESH_SEEDS
 from benchmarks.frontier.paces import count_bits
-from benchmarks.stage_contest.results import NotMeasuredError, Results
+from benchmarks.stage_contest.results import Results
 from benchmarks.stage_contest.trials import CONTENDERS, RATES, Run, Trial
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from benchmarks.failures import NotMeasuredError
 from benchmarks.frontier.contenders import TARGET
 from benchmarks.stage_contest.trials import (
     MAX_STEPS,
@@ -20,10 +21,6 @@ from diamond.runtime.comparison.curves import count_steps_to
 from diamond.runtime.comparison.journal import Journal, Key
 
 JOURNAL = Path(__file__).parents[2] / "docs" / "stage_contest.jsonl"
-
-
-class NotMeasuredError(LookupError):
-    """The journal lacks a result, and this command does not measure it."""
 
 
 class Results:
