@@ -6,7 +6,7 @@
     python -m benchmarks.frontier repeat                  # synchronous, fresh seeds
     python -m benchmarks.frontier clock [CONTENDER ...]   # beside its rival; needs root
     python -m benchmarks.frontier slowdown                # by a thin link; needs root
-    python -m benchmarks.frontier report                  # the tables and the picture
+    python -m benchmarks.frontier report                  # the tables
 
 Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
 delete its lines to measure anew. The stages that time need a quiet machine.
@@ -44,7 +44,7 @@ from benchmarks.frontier.contenders import (
 from benchmarks.frontier.meter import watch_machine
 from benchmarks.frontier.paces import clock_run, measure_paces, measure_slowdown
 from benchmarks.frontier.planned import ask_planner, measure_host
-from benchmarks.frontier.report import PLOT, draw, format_tables
+from benchmarks.frontier.report import format_tables
 from benchmarks.frontier.results import Results
 
 Entries = Sequence[tuple[Contender, int]]
@@ -78,7 +78,6 @@ def main() -> None:
         case "slowdown":
             _compare_steps(entries, rates, results)
         case "report":
-            draw(results, PLOT)
             print(format_tables(results))
 
 

@@ -53,13 +53,17 @@ def main() -> None:
     compile_steps(session)
     contest = Contest(scheme, scheme.model, session.data, session.task)
     snapshot = contest.make_snapshot(session.plan)
+    # PyTorch's side gets its batches ready-made, so a run by the clock does here too.
+    read_batch = functools.lru_cache(arguments.stop or 0)(session.data.batch_at)
+    for step in range(arguments.stop or 0):
+        read_batch(step)
     gc.freeze()  # As `diamondc` does, and PyTorch's side.
 
     def train() -> Iterator[Snapshot]:
         nonlocal state
         loss = None
         for step in itertools.count():
-            state, metrics = session.program.step(state, session.data.batch_at(step))
+            state, metrics = session.program.step(state, read_batch(step))
             # The step before, for which the program would wait before the next anyway.
             if loss is not None and peers.rank == 0 and arguments.stop is None:
                 loss.block_until_ready()

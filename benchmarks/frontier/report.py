@@ -1,10 +1,9 @@
-"""The tables and the picture of the frontier, from what was measured."""
+"""The tables of the frontier, from what was measured."""
 
 import itertools
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 
 from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contenders import (
@@ -12,10 +11,9 @@ from benchmarks.frontier.contenders import (
     CLOCKED_SEEDS,
     CONTENDERS,
     RATES,
-    TARGET,
     Contender,
 )
-from benchmarks.frontier.results import FILE, Outcome, Results
+from benchmarks.frontier.results import Outcome, Results
 from benchmarks.frontier.tuning import (
     find_pair,
     find_synchronous,
@@ -25,9 +23,7 @@ from benchmarks.frontier.tuning import (
     list_tuned,
 )
 
-PLOT = FILE.with_suffix(".svg")
 RATE_NAMES = dict(zip(RATES, ("no limit", "2 Mbit/s", "0.5 Mbit/s"), strict=True))
-COLOURS = {"ddp": "C7", "torchft": "C2", "sparseloco": "C1", "demo": "C4", None: "C0"}
 MISSING = "not measured"
 
 
@@ -129,41 +125,3 @@ def _format_count(value: float, is_bound: bool) -> str:
 def _format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     lines = [head, ["---"] * len(head), *rows]
     return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in lines)
-
-
-def draw(results: Results, path: Path) -> None:
-    """Draws the seconds to the target against the rate, a panel for each batch."""
-    import matplotlib as mpl
-    from matplotlib.figure import Figure
-
-    mpl.rcParams["svg.hashsalt"] = "frontier"  # the same figures, the same file
-    mpl.rcParams["svg.fonttype"] = "none"
-    entries = list(_iter_entries(results))
-    batches = sorted({batch for _, batch in entries}) or [BATCHES[0]]
-    figure = Figure(figsize=(4 + 3.5 * len(batches), 4.4), layout="constrained")
-    axes = figure.subplots(1, len(batches), sharey=True, squeeze=False)[0]
-    panels = dict(zip(batches, axes, strict=True))
-    for contender, batch in entries:
-        times = [find_winner(contender, batch, rate, results) for rate in RATES]
-        panels[batch].plot(
-            [time.seconds if time else math.nan for time in times],
-            "--" if contender.optimizer == "muon" else "-",
-            color=COLOURS[contender.method],
-            linewidth=1.2 if contender.method else 2.5,
-            marker=".",
-            label=contender.title,
-        )
-        for index, time in enumerate(times):
-            if time and time.is_bound:
-                panels[batch].plot(
-                    index, time.seconds, "^", color=COLOURS[contender.method]
-                )
-    for batch, panel in panels.items():
-        panel.set(yscale="log", title=f"{batch} sequences a step")
-        panel.set_xticks(range(len(RATES)), RATE_NAMES.values())
-        panel.grid(alpha=0.3)
-    axes[0].set_ylabel(f"seconds to a loss of {TARGET} (triangles: at least)")
-    figure.legend(
-        *axes[0].get_legend_handles_labels(), loc="outside right", frameon=False
-    )
-    figure.savefig(path, metadata={"Date": None})
