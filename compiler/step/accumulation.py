@@ -106,6 +106,11 @@ def accumulate_gradients(
     return GradientResult(metrics, gradients, variables)
 
 
+def can_fill_tiles(num_tokens: int) -> bool:
+    """Returns whether any machine would cut a microbatch of so many tokens in tiles."""
+    return num_tokens >= MIN_TILES * TILE_TOKENS
+
+
 def count_tiles(num_examples: int, num_tokens: int) -> int:
     """Returns into how many equal tiles the traced device should cut a microbatch.
 

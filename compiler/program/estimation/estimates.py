@@ -24,6 +24,7 @@ from diamond.compiler.compat import (
 )
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
+from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.parallelism.stages.idle_time import find_idle_shares
 from diamond.compiler.parallelism.stages.schedules import make_table
@@ -37,6 +38,7 @@ from diamond.compiler.plan.scopes import count_turns
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
 from diamond.compiler.program.estimation.count_work import count_part_flops, count_work
 from diamond.compiler.program.placements import choose_executables
+from diamond.compiler.step.accumulation import can_fill_tiles
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.privacy.private import make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch
@@ -223,9 +225,12 @@ def add_activation_memory(
     # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)
     # Several devices may be in several processes, which take no tiles. The estimate
-    # assumes that, since it then errs on the high side.
-    if plan.num_devices > 1:
-        task = task._replace(prefers_tiles=False)
+    # assumes that, since it then errs on the high side. A changed task has to be traced
+    # anew, so it stays as it is if its batch is too small for tiles anyway.
+    if task.prefers_tiles and plan.num_devices > 1:
+        num_tokens = plan.repeats * math.prod(batch_shapes[INPUTS_KEY].shape)
+        if can_fill_tiles(num_tokens // plan.num_batch_shards):
+            task = task._replace(prefers_tiles=False)
     step = trace_step(plan, task, batch_shapes, due, device)
     plan = _add_idle_shares(plan, step.jaxpr, is_on_cpu)
     return _add_temporaries(plan, step, is_on_cpu)

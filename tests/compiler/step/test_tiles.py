@@ -80,6 +80,7 @@ def test_a_step_in_tiles_equals_the_reference(monkeypatch, name):
 
 
 def test_the_memory_of_several_devices_is_estimated_without_tiles(monkeypatch):
+    monkeypatch.setattr(accumulation, "TILE_TOKENS", 6)
     text = SCHEME.format(model="", train="", rest=MESH % "zero(stage = 1)")
     program = diamond.compile(load_text(text.replace("fp64", "fp32"))[0])
     replica_gradient._jit_gradient.cache_clear()
@@ -87,3 +88,11 @@ def test_the_memory_of_several_devices_is_estimated_without_tiles(monkeypatch):
     plan, shapes = program.plan, program.executables.batch_shapes
     estimated = add_activation_memory(plan, program.task, shapes)
     assert sum(x.bytes for x in estimated.memory) > sum(x.bytes for x in plan.memory)
+
+
+def test_a_batch_too_small_for_tiles_is_not_traced_again_for_its_memory():
+    text = SCHEME.format(model="", train="", rest=MESH % "zero(stage = 2)")
+    program = diamond.compile(load_text(text.replace("fp64", "fp32"))[0])
+    misses = replica_gradient._jit_gradient.cache_info().misses
+    add_activation_memory(program.plan, program.task, program.executables.batch_shapes)
+    assert replica_gradient._jit_gradient.cache_info().misses == misses
