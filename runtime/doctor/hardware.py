@@ -178,12 +178,10 @@ def check_collectives(mesh: Mesh, axis: str, peers: Peers) -> Result:
         return x
 
     short_seconds = measure(chain, _CHAIN_WIDTH) / _CHAIN_LENGTH
+    long_enough = _LONG_SECONDS + 2 * short_seconds
     for num_bytes in _OPERAND_BYTES:
         width = math.ceil(num_bytes / 4 / size)
-        if (
-            measure(collectives["all-reduce"], width)
-            > _LONG_SECONDS + 2 * short_seconds
-        ):
+        if measure(collectives["all-reduce"], width) > long_enough:
             break
     wrong = [
         kind
