@@ -23,9 +23,10 @@ from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory, is_archive_due
+from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.saving.run_store import open_store
+from diamond.runtime.training.schedule import is_archive_due
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 

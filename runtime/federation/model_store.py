@@ -20,13 +20,9 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
-from diamond.runtime.storage.run_layout import (
-    ARCHIVED,
-    DISCLOSURES,
-    RunDirectory,
-    is_archive_due,
-)
+from diamond.runtime.storage.run_layout import ARCHIVED, DISCLOSURES, RunDirectory
 from diamond.runtime.training.saving.run_store import WAY_OUT, open_store
+from diamond.runtime.training.schedule import is_archive_due
 
 # These are keys in a checkpoint's metadata.
 HISTORY, IS_COMMON = "history", "is_common"

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import MAX_TO_KEEP, is_archive_due
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP
 from diamond.runtime.storage.sites import (
     MAX_RECORD_BYTES,
     RECORD_FILE,
@@ -24,6 +24,7 @@ from diamond.runtime.storage.sites import (
     check_version,
 )
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.training.schedule import is_archive_due
 
 SITE_FILE, MAX_SITE_BYTES = "site.json", 2**24
 CHANGE = "site {site} {what}, which counts from step {step:,} on"

@@ -23,7 +23,7 @@ student-*/      nested runs that distill an ensemble
 
 import contextlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -80,20 +80,6 @@ def parse_step_name(name: str) -> int | None:
     if digits.isdecimal() and name == format_step_name(int(digits)):
         return int(digits)
     return None
-
-
-def is_archive_due(saved_steps: Iterable[int], step: int, every: int | None) -> bool:
-    """Returns whether a new checkpoint is the first at or past a multiple of `every`.
-
-    A round may end past a multiple of `train.archive`, or the member that should save
-    there may be lost. The next checkpoint is then kept for good in its place.
-
-    Example:
-        >>> is_archive_due([4, 8], 12, every=10), is_archive_due([8, 12], 16, every=10)
-        (True, False)
-    """
-    previous = max((saved for saved in saved_steps if saved < step), default=0)
-    return every is not None and previous // every < step // every
 
 
 def split_checkpoint(path: Path) -> tuple[Path, int | None]:

@@ -4,7 +4,7 @@
 not need the full configuration and can be driven directly by tests and benchmarks.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -104,3 +104,17 @@ def crosses_multiple(before: int, after: int, every: int | None) -> bool:
         False
     """
     return every is not None and after // every > before // every
+
+
+def is_archive_due(saved_steps: Iterable[int], step: int, every: int | None) -> bool:
+    """Returns whether a new checkpoint is the first at or past a multiple of `every`.
+
+    A round may end past a multiple of `train.archive`, or the member that should save
+    there may be lost. The next checkpoint is then kept for good in its place.
+
+    Example:
+        >>> is_archive_due([4, 8], 12, every=10), is_archive_due([8, 12], 16, every=10)
+        (True, False)
+    """
+    previous = max((saved for saved in saved_steps if saved < step), default=0)
+    return crosses_multiple(previous, step, every)

@@ -22,8 +22,9 @@ from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES
 from diamond.runtime.federation.stages.study import StageStudy
-from diamond.runtime.storage.run_layout import ARCHIVED, is_archive_due
+from diamond.runtime.storage.run_layout import ARCHIVED
 from diamond.runtime.training.saving.run_store import RunStore
+from diamond.runtime.training.schedule import is_archive_due
 
 
 class SiteStageDuties:
