@@ -143,7 +143,11 @@ SUPPORT = {
     Need.NON_FINITE: _EVERYWHERE,
     Need.SPIKES: {
         _IN_ONE_PROGRAM: WORKS,
-        "actors serve": Cell("not yet", "a member would not report its skipped steps"),
+        "actors serve": Cell(
+            "not yet",
+            "a member would not report its skipped steps",
+            "remove it from `train`, or use `diamondc run`",
+        ),
     },
     Need.ARCHIVE: {
         "compile mesh reference actors serve compare compare_to plan": WORKS,

@@ -13,8 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from diamond.dsl.load import load_text
+from diamond.dsl.support import list_objections
 from diamond.runtime.cli.command import LazyGroup
 from diamond.runtime.cli.new_templates import TEMPLATES
+from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.system.extras import format_extra_command
 from tests.helpers.model_folders import write_chat_model
 
@@ -117,6 +120,15 @@ def test_no_held_out_document_is_in_a_shard(call):
         for folder in ("shards", "held_out")
     )
     assert (len(trained), len(held_out - trained)) == (6000, 200)
+
+
+def test_serve_says_what_to_remove_from_the_shards():
+    text = (ROOT / "runtime/cli/templates/shards.diamond.in").read_text()
+    text = text.replace("$name", "p")
+    [refusal] = list_objections(load_text(text)[0], "serve")
+    assert refusal.startswith("`skip_spikes`") and "remove it from `train`" in refusal
+    scheme, _ = load_text(text.replace("skip_spikes = 6", ""))
+    check_site_scheme(scheme, None, has_policy=False)
 
 
 def test_the_shards_need_their_extra_before_anything_is_written(call, monkeypatch):
