@@ -91,6 +91,7 @@ def compare_costs(
     overrides: tuple[str, ...],
     link: Link | None,
     *,
+    data_root: str | None,
     engine: "Engine | None",
     plot_path: Path | None,
     output_format: str,
@@ -101,7 +102,9 @@ def compare_costs(
     note = functools.cache(print_note)  # Variants of one file have the same warnings.
     for variant in variants:
         try:
-            scheme, plan, machine = _plan_variant(variant, overrides, link, note)
+            scheme, plan, machine = _plan_variant(
+                variant, overrides, link, data_root, note
+            )
             rows.append(_read_costs(variant, scheme, plan, machine, engine))
             schemes[variant] = scheme
             if _never_exchanges(plan, rows[-1]):
@@ -138,6 +141,7 @@ def _plan_variant(
     variant: Variant,
     overrides: tuple[str, ...],
     link: Link | None,
+    data_root: str | None,
     note: Callable[[str], None],
 ) -> "tuple[Scheme, Plan, Machine | None]":
     """Returns the scheme, its plan and, given a `device`, its speeds."""
@@ -146,12 +150,13 @@ def _plan_variant(
     check_support(scheme, "compare", InvalidSchemeError)
 
     from diamond.compiler.program.estimation.estimates import add_work_on
+    from diamond.runtime.assembly.homes import open_root
     from diamond.runtime.assembly.session import open_session
     from diamond.runtime.devices import keep_precision
     from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
     from diamond.runtime.planning.calibration import find_machine
 
-    root = Path(variant.file).parent
+    root = open_root(data_root or Path(variant.file).parent, scheme, note)
     lacks_weights = warn_of_missing_weights(scheme, root, note)
     with keep_precision(), source_map.locate_errors():
         session = open_session(scheme, root, engine=None, lacks_weights=lacks_weights)

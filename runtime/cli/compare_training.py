@@ -18,6 +18,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Link
+from diamond.runtime.assembly.homes import open_root
 from diamond.runtime.cli.compare_variants import (
     Variant,
     find_compared_axis,
@@ -83,6 +84,7 @@ def compare_training(
     overrides: tuple[str, ...],
     link: Link | None,
     *,
+    data_root: str | None,
     engine: Engine | None,
     target: Target,
     num_seeds: int,
@@ -121,7 +123,8 @@ def compare_training(
                         "`policy` allows: simulate the sites in one process"
                     )
                 scheme = replace(scheme, device=scheme.device or "measured")
-                name, root = " ".join((label, *setting)), Path(variant.file).parent
+                name = " ".join((label, *setting))
+                root = open_root(data_root or Path(variant.file).parent, scheme, note)
                 with source_map.locate_errors():
                     entry.candidates[setting] = trainer.inspect(name, scheme, root)
             entries.append(entry)

@@ -139,6 +139,7 @@ def _parse_target(
     help="With --to: the file that keeps finished trainings, which are not repeated; "
     "by default, runs/compare.jsonl.",
 )
+@options.data_root
 @options.overrides
 @plugins
 @options.output_format
@@ -155,6 +156,7 @@ def compare(
     num_seeds: int,
     grid: list[list[str]],
     journal_path: Path | None,
+    data_root: str | None,
     overrides: tuple[str, ...],
     output_format: str,
     **process: Any,
@@ -196,6 +198,7 @@ def compare(
             variants,
             overrides,
             link,
+            data_root=data_root,
             engine=engine,
             plot_path=plot_path,
             output_format=output_format,
@@ -208,6 +211,7 @@ def compare(
         variants,
         overrides,
         link,
+        data_root=data_root,
         engine=engine,
         target=target,
         num_seeds=num_seeds,

@@ -260,12 +260,12 @@ def _iter_next_steps(
 
     scheme, plan, engine = row.candidate.scheme, row.candidate.plan, row.run.engine
     hosted = row.candidate.hosted
-    shared = [word for override in overrides for word in ("--set", override)]
+    shared = ["--data-root", data_root] if data_root else []
+    shared += [word for override in overrides for word in ("--set", override)]
     files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     shared += [word for each in files for word in ("--plugin", each)]
     is_lossy = any(iter_lossy_exchanges(scheme)) or any(iter_excesses(scheme))
-    # `compare` finds the data only beside the scheme.
-    if is_lossy and not data_root and not list_objections(scheme, "compare_to"):
+    if is_lossy and not list_objections(scheme, "compare_to"):
         words = ["diamondc", "compare", file, "--plain", "--to", "loss"]
         machine = search.pricer.machine
         # `compare` trains the stages of a pipeline on one mesh, to the same losses.
@@ -282,7 +282,6 @@ def _iter_next_steps(
     if engine == "actors":
         words = ["diamondc", "launch", file, "--engine", "actors"]
         words += ["--hosts", str(hosted.num_hosts if hosted else scheme.mesh[0].size)]
-    words += ["--data-root", data_root] if data_root else []
     yield "to train it to that loss:"
     yield f"  {shlex.join([*words, *shared])}"
     if scheme.accelerator is not None:

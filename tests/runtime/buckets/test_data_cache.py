@@ -120,7 +120,7 @@ def test_ray_is_refused_since_its_nodes_share_the_directory(memory, capsys):
     assert "cannot be s3://lab/a" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", ["explain", "compile"])
+@pytest.mark.parametrize("command", ["explain", "compile", "compare"])
 def test_a_scheme_is_planned_with_its_data_in_the_bucket(memory, tmp_path, command):
     memory.store.put("a/x.txt", b"abc" * 1000)
     file = tmp_path / "a.diamond"
@@ -128,6 +128,24 @@ def test_a_scheme_is_planned_with_its_data_in_the_bucket(memory, tmp_path, comma
     file.write_text(f'{model}\ndata text {{ files = "x.txt" }}')
     assert run_guarded(diamondc, [command, str(file)]) == 3
     assert run_guarded(diamondc, [command, str(file), "--data-root=s3://lab/a"]) == 0
+
+
+@pytest.mark.slow
+def test_the_comparison_that_plan_advises_trains_on_the_bucket(
+    memory, tmp_path, capsys, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    memory.store.put("a/x.txt", b"abc" * 1000)
+    (tmp_path / "a.diamond").write_text(
+        "model transformer { width = 8; heads = 1; layers = 1; context = 8 }\n"
+        'data text { files = "x.txt" }; train { steps = 4; remat = auto }\n'
+        "hardware { device = a100; link site = 1 Mbit/s, 30 ms }; mesh { site = 2 }\n"
+        "replicas over site { compression = int8 }"
+    )
+    assert run_guarded(diamondc, ["plan", "a.diamond", "--data-root=s3://lab/a"]) == 0
+    [line] = [x for x in capsys.readouterr().err.splitlines() if " compare " in x]
+    words = line.partition("diamondc")[2].split()
+    assert run_guarded(diamondc, [*words, "--seeds=1", "--set=train.remat=none"]) == 0
 
 
 def test_plan_reads_the_bucket_and_passes_it_on(memory, tmp_path, capsys, monkeypatch):
