@@ -198,20 +198,35 @@ def _check_scheme(scheme: Scheme, model: Any) -> None:
 
 
 def convert_for_inference(
-    scheme: Scheme, model: Any, inputs: Mapping[str, Any], *, has_user_loss: bool
+    scheme: Scheme,
+    model: Any,
+    inputs: Mapping[str, Any],
+    *,
+    has_user_loss: bool,
+    is_old: bool,
 ) -> GraphModule:
     """Wraps a PyTorch module so that it takes the examples of `predict`.
 
-    `inputs` is the content of the run's `inputs.json`.
+    `inputs` is the content of the run's `inputs.json`. With `is_old`, the run has a
+    format before 4, which stored no modes of the layers. The module is then taken as it
+    is, as the release that trained it did.
     """
+    from diamond.runtime.hub.graphs.torch_modes import describe_modes
     from diamond.runtime.hub.torch_parts import convert_module
 
+    modes = inputs.get(MODES, None if is_old else {})
+    if modes is None and (merged := describe_modes(_unwrap(model))["merged"]):
+        warn_user(
+            f"the adapter is merged in {format_names(merged)}, and this run of an "
+            "earlier release does not record whether it was in training: if it was "
+            "not, the outputs are wrong, so pass the module as it was for training"
+        )
     return convert_module(
         _unwrap(model),
         0,
         has_images=FORMS not in inputs and _has_images(scheme),
         wants_logits=not has_user_loss,
-        trained_modes=inputs.get(MODES, {}),
+        trained_modes=modes,
     )
 
 

@@ -225,7 +225,8 @@ def build_model(
         )
     if is_torch_module(model):
         inputs = run.read_preprocessing(is_required=False)
+        is_old = RunDirectory(run.directory).find_old_format() is not None
         model = convert_for_inference(
-            scheme, model, inputs, has_user_loss=run.has_user_loss
+            scheme, model, inputs, has_user_loss=run.has_user_loss, is_old=is_old
         )
     return functionalize(model), unflatten_mapping(tensors, sep=".")

@@ -1,9 +1,11 @@
 """A user's PyTorch module trains as it does in PyTorch, or is refused with its line."""
 
 import copy
+import json
 import random
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import jax
@@ -14,6 +16,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.checkpoints import manifest
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tasks.optimizers import build_optimizer
 from tests.helpers.imported import write_model
@@ -505,3 +508,19 @@ def test_a_prediction_does_not_depend_on_the_mode_of_the_module(
     net.first.merged = True  # As after `merge_adapter` of `peft`.
     with pytest.raises(InvalidSchemeError, match="merged in `first`, unlike in train"):
         diamond.predict(tmp_path, BATCH["x"], model=net)
+
+
+def test_a_run_without_a_record_of_modes_takes_the_module_as_it_is(tmp_path):
+    net = Net(first=Folding())
+    net.first.merged = True
+    diamond.run(scheme_of(1), tmp_path, model=net, data=diamond.dataset(BATCH, batch=8))
+    expected = diamond.predict(tmp_path, BATCH["x"], model=net)["probabilities"]
+    # The run is made one of format 3, which stored no modes.
+    inputs = json.loads((tmp_path / "inputs.json").read_text())
+    del inputs["modes"]
+    (tmp_path / "inputs.json").write_text(json.dumps(inputs))
+    for step in tmp_path.glob("checkpoints/step-*"):
+        manifest.write_manifest(replace(manifest.read_manifest(step), format=3), step)
+    with pytest.warns(UserWarning, match="merged in `first`.* does not record"):
+        found = diamond.predict(tmp_path, BATCH["x"], model=net)
+    np.testing.assert_array_equal(found["probabilities"], expected)
