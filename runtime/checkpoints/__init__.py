@@ -15,8 +15,8 @@ rearranges a model's blocks for another pipeline, and `regions.py` then reads on
 each device needs. `muon_moments.py` and `gained_parameters.py` convert the states of
 older formats.
 
-`data_checksums.py` lets a resumed run notice that its data has changed. `io_errors.py`
-words the errors.
+`data_checksums.py` lets a resumed run notice that its data has changed. `copies.py`
+copies the folder of a checkpoint, and `io_errors.py` words the errors.
 """
 
 from diamond.runtime.checkpoints.leaves import abstract_state as abstract_state

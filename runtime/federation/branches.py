@@ -6,7 +6,6 @@ site its own checkpoint. The branch then goes on as a resumed run does. A site's
 has to name the checkpoint, so a coordinator cannot reach into a site's other runs.
 """
 
-import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -16,10 +15,10 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import frozen, manifest
+from diamond.runtime.checkpoints.copies import share_folder
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import (
     RunDirectory,
     format_step_name,
@@ -136,21 +135,4 @@ def copy_checkpoint(
         # Frozen weights, such as the base under LoRA, lie beside the step's folder.
         frozen_name = frozen.read_reference(saved).directory
         for name in filter(None, [frozen_name, checkpoint.name]):
-            _share_folder(origin.checkpoints / name, run.checkpoints / name)
-
-
-def _share_folder(source: Path, target: Path) -> None:
-    """Copies a checkpoint's folder, replacing what an interrupted copy has left."""
-    shutil.rmtree(target, ignore_errors=True)
-    # The manifest comes last, since a folder counts as complete once it has that file.
-    all_but_manifest = shutil.ignore_patterns(manifest.NAME)
-    shutil.copytree(source, target, ignore=all_but_manifest, copy_function=_share_file)
-    files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
-
-
-def _share_file(source: str, target: str) -> None:
-    # A checkpoint's files never change, so a hard link serves and takes no space.
-    try:
-        os.link(source, target)
-    except OSError:
-        shutil.copyfile(source, target)
+            share_folder(origin.checkpoints / name, run.checkpoints / name)

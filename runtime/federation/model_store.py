@@ -16,7 +16,7 @@ from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
-from diamond.runtime.checkpoints import identity
+from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
@@ -46,6 +46,7 @@ class ModelStore:
         disclosures: Sequence[str],
     ) -> None:
         self._study, self._program = study, study.island.program
+        copies.restore_backups(run.checkpoints)
         self._store = open_store(study.session, run, note)
         self._store.meta[DISCLOSURES] = disclosures
         self._store.allow_non_finite_of(study.init())
@@ -112,10 +113,11 @@ class ModelStore:
         is_archived: bool = False,
     ) -> None:
         # A step that is kept for good remains so when it is written again.
-        is_archived |= self._store.run.is_archived(int(state.step))
+        is_archived |= self._store.run.is_archived(step := int(state.step))
         meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
-        self._store.save(state, **meta)
-        self._store.wait()
+        with copies.keep_backup(self.checkpoints.path(step)):
+            self._store.save(state, **meta)
+            self._store.wait()
 
     def update_scheme(self, state: State) -> None:
         """Saves a restored state again if the scheme has changed since it was saved.

@@ -57,7 +57,8 @@ class Record:
             when the files have changed.
         changes: For each site that was added or has changed its data: the `site`,
             `what` happened, and the `step` from which the site has trained on its new
-            data, or None if it has not trained since.
+            data, or None if it has not trained since. `mark` is the site's entry in
+            `marks` before the change. Records of versions 1 and 2 lack that key.
         num_restarts: How often the run has started anew from step 0, with new
             descriptions of the sites' data.
         doubts: The warnings about columns that differ between sites, from the latest
@@ -105,7 +106,19 @@ class Record:
     def add_change(self, site: int, what: str) -> None:
         """Records a change, unless the site has not trained since its last one."""
         if not any(x["site"] == site and x["step"] is None for x in self.changes):
-            self.changes.append({"site": site, "what": what, "step": None})
+            mark = self.marks.get(str(site))
+            self.changes += [{"site": site, "what": what, "step": None, "mark": mark}]
+
+    def withdraw_change(self, site: int, mark: str) -> bool:
+        """Forgets a change that a site has undone before it trained on the new data.
+
+        `mark` is the present digest of the site's files. The result says whether there
+        was such a change.
+        """
+        pending = [x for x in self.changes if x["site"] == site and x["step"] is None]
+        if is_undone := bool(pending and pending[0].get("mark") == mark):
+            self.changes = [x for x in self.changes if x not in pending]
+        return is_undone
 
     def date_changes(self, sites: Sequence[int], step: int) -> list[dict[str, Any]]:
         """Records that `sites` train on their new data from `step` on.

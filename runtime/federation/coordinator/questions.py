@@ -167,6 +167,9 @@ class Questions:
             for phrase in [*changes.review_table(config, first, record, site, value)]:
                 self._warn(guest, phrase)
                 record.doubts.append(clean_text(f"site {site} {phrase}"))
+        if change and not is_scan and record.withdraw_change(site, mark):
+            self._note(f"site {self._label(site)} has its former data and folder again")
+            change = None
         if change and not is_scan:
             self._doubts.add_summaries([None] * site + [value])
         if change:

@@ -24,7 +24,7 @@ from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.meter import Meter
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.metrics import MetricsLog
 
 
@@ -102,11 +102,17 @@ class SiteState:
         self.tokenizer: str | None = None
         self.num_restarts = 0
         self.origin: Any = None
-        if options.branch_from and not self.file.accepted:
+        if options.branch_from and not run.list_saved_steps():
             # The coordinator recognizes the site's data by a hash, into which the site
             # mixes a secret `salt`. With another salt than in the run that this one
-            # branches from, the same data would seem to have changed.
-            self.file.salt = read_site_file(find_origin(options.branch_from).path).salt
+            # branches from, the same data would seem to have changed. The salt is saved
+            # before the checkpoint is looked for, since a site that lacks it is advised
+            # to join again without naming that run.
+            origin_dir, _ = split_checkpoint(options.branch_from)
+            if (former := read_site_file(origin_dir)).run:
+                self.file.salt = former.salt
+                self.file.write(run.path)
+            find_origin(options.branch_from)
 
     def agree(self, scheme: Scheme, preview: AnyPreview, scan: Any) -> None:
         """Obtains the consent to the study, and notes it in the site's file."""

@@ -1,20 +1,25 @@
 """A served run keeps checkpoints for good, and another one branches from them."""
 
+import shutil
 from functools import partial
 
 import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.actors.rounds import coordinator
+from diamond.runtime.checkpoints import orbax_writer
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import branches
 from diamond.runtime.federation.expectations import EXPECT_READY, shorten_saved
-from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
+from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.studies import PATIENCE, Consortium, write_scheme
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 from tests.runtime.federation.stages.test_served_stages import open_replicas
 
 STEP_4 = "checkpoints/step-00000004"
@@ -113,3 +118,105 @@ def test_a_branch_ends_as_a_shorter_run_does(has_stages, adapt, tmp_path, monkey
     assert "after step 4." in " ".join(report_run(study.run_dir).warnings)
     assert read_status(origins[0]).archived == (4, 8, 12)
     np.testing.assert_equal(dict(read_run(study.run_dir).tensors), expected)
+
+
+def test_a_change_is_withdrawn_only_if_the_site_has_not_trained_since():
+    record = Record(marks={"0": "a", "1": "a"})
+    for site in 0, 1:
+        record.add_change(site, "has changed")
+        record.marks[str(site)] = "b"
+    record.date_changes([1], 4)
+    assert not record.withdraw_change(0, "c") and not record.withdraw_change(1, "a")
+    assert record.withdraw_change(0, "a")
+    assert [x["site"] for x in record.changes] == [1]
+
+
+def open_branch(tmp_path, monkeypatch):
+    """Trains a first run, and returns the study with each side's step 4 of that run."""
+    text = write_scheme("consistency = local(every = 2)", train="archive = 4", steps=8)
+    study = Consortium(tmp_path, text, monkeypatch)
+    study.train()
+    starts = [x / STEP_4 for x in (*map(study.site_dir, (0, 1)), study.run_dir)]
+    move_on(study, "branch")
+    return study, starts
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
+def test_a_site_that_first_forgets_the_option_has_not_changed(tmp_path, monkeypatch):
+    study, starts = open_branch(tmp_path, monkeypatch)
+
+    def forget_and_join():
+        with monkeypatch.context() as patch, pytest.raises(KilledError):
+            site = "diamond.runtime.federation.site.join"
+            patch.setattr(f"{site}.warm_up_island", lambda *_: kill())
+            study.join(0)
+        other = study.start(partial(study.join, 1, branch_from=starts[1]))
+        study.join(0, branch_from=starts[0])
+        other.result(PATIENCE)
+
+    future = study.start(forget_and_join)
+    study.serve(branch_from=starts[-1])
+    future.result(PATIENCE)
+    assert read_record(study.run_dir).changes == []
+    assert study.coordinator.count("site 0 has its former data and folder again") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
+def test_a_site_that_lacks_the_step_omits_the_option_as_advised(tmp_path, monkeypatch):
+    study, starts = open_branch(tmp_path, monkeypatch)
+    monkeypatch.setattr(coordinator, "STARTUP_GRACE_SECONDS", PATIENCE)
+    (starts[1] / "MANIFEST.json").unlink()
+
+    def follow_advice():
+        with pytest.raises(SetupError, match="can omit --branch-from"):
+            study.join(1, branch_from=starts[1])
+        return study.join(1)
+
+    joins = partial(study.join, 0, branch_from=starts[0]), follow_advice
+    futures = list(map(study.start, joins))
+    assert study.serve(branch_from=starts[-1]).steps == 8
+    assert all(x.result(PATIENCE).steps == 8 for x in futures)
+    study.assert_all_have_the_model_of(study.site_dir(0))
+    assert read_record(study.run_dir).changes == []
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
+@pytest.mark.parametrize("method", ["update_scheme", "write_model"])
+def test_a_kept_step_survives_a_kill_while_it_is_replaced(
+    method, tmp_path, monkeypatch
+):
+    text = write_scheme("", train="archive = 4", steps=4)
+    study, stores = Consortium(tmp_path, text, monkeypatch), []
+    init = ModelStore.__init__
+    monkeypatch.setattr(
+        ModelStore, "__init__", lambda *x: stores.append(x[1:]) or init(*x)
+    )
+    study.train()
+    arguments = next(x for x in stores if x[1].path == study.site_dir(0))
+    store, run = ModelStore(*arguments), arguments[1]
+    histories, state, model = (
+        store.list_histories(),
+        store.restore(4),
+        store.read_model(4),
+    )
+    store._store.meta["scheme"] += "# more steps"
+    # A kill runs no handler, so the files are copied as they are at that moment.
+    killed = RunDirectory(tmp_path / "killed")
+
+    def copy_and_kill(*_):
+        shutil.copytree(run.path, killed.path)
+        kill()
+
+    with monkeypatch.context() as patch, pytest.raises(KilledError):
+        patch.setattr(orbax_writer, "start_write", copy_and_kill)
+        getattr(store, method)(*[state] if method == "update_scheme" else (4, model, 4))
+    assert run.is_archived(4)
+    store = ModelStore(arguments[0], killed, *arguments[2:])
+    store.recover()
+    assert store.list_histories() == histories and killed.is_archived(4)
+    np.testing.assert_equal(store.read_model(4), model)
+    store.write_model(4, model, 4)
+    assert [x.name for x in killed.checkpoints.iterdir()] == ["step-00000004"]

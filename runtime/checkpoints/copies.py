@@ -1,0 +1,69 @@
+"""Copies the folder of a checkpoint, for a branch or as a backup while it is replaced.
+
+A checkpoint's files never change, so a copy consists of hard links and takes no space,
+wherever the file system has such links.
+"""
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from diamond.runtime.checkpoints import manifest
+from diamond.runtime.failures import wrap_os_errors
+from diamond.runtime.storage import files
+
+# The suffix is not `.backup`, which a user may well have given to a copy of their own.
+_BACKUP_SUFFIX = ".being-replaced"
+
+
+def share_folder(source: Path, target: Path) -> None:
+    """Copies a checkpoint's folder, replacing what an interrupted copy has left."""
+    shutil.rmtree(target, ignore_errors=True)
+    # The manifest comes last, since a folder counts as complete once it has that file.
+    all_but_manifest = shutil.ignore_patterns(manifest.NAME)
+    shutil.copytree(source, target, ignore=all_but_manifest, copy_function=_share_file)
+    files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
+
+
+@contextlib.contextmanager
+def keep_backup(step: Path) -> Iterator[None]:
+    """Keeps a copy of a step's folder, if it is complete, while the block replaces it.
+
+    Saving a step again begins by deleting it. If the block fails, the copy is put back.
+    After a kill, or a `KeyboardInterrupt` that leaves the write going on, that is left
+    to `restore_backups` at the next start.
+    """
+    try:
+        if _is_complete(step):
+            with wrap_os_errors(f"{step} cannot be copied before it is replaced"):
+                share_folder(step, step.with_suffix(_BACKUP_SUFFIX))
+        yield
+    except Exception:
+        restore_backups(step.parent)
+        raise
+    restore_backups(step.parent)
+
+
+def restore_backups(directory: Path) -> None:
+    """Puts back each step whose replacement is incomplete, and deletes all backups."""
+    with wrap_os_errors(f"{directory} cannot be used"):
+        for backup in list(directory.glob(f"step-*{_BACKUP_SUFFIX}")):
+            step = backup.with_suffix("")
+            if _is_complete(backup) and not _is_complete(step):
+                share_folder(backup, step)
+            # The manifest goes first, so that a half-deleted backup is never put back.
+            (backup / manifest.NAME).unlink(missing_ok=True)
+            shutil.rmtree(backup, ignore_errors=True)
+
+
+def _is_complete(folder: Path) -> bool:
+    return (folder / manifest.NAME).exists()
+
+
+def _share_file(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)
