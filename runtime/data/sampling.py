@@ -40,9 +40,12 @@ def make_permutation(seed: int, epoch: int, size: int) -> Integers:
     # The result is the stable argsort of `bits`. It is found faster by a plain sort,
     # with each index in place of the lowest bits, which leaves few values out of order.
     bits, mask = draw_bits(seed, epoch, size), np.uint64(2 ** size.bit_length() - 1)
-    keys = np.sort(bits & ~mask | np.arange(size, dtype=np.uint64))
-    order = (keys & mask).astype(np.int64)
-    order = order[np.argsort(bits[order], kind="stable")]
+    keys = bits & ~mask | np.arange(size, dtype=np.uint64)
+    keys.sort()
+    order = (keys & mask).view(np.int64)
+    # Only neighbours that agree in all the higher bits can be out of order.
+    if (keys[1:] ^ keys[:-1] <= mask).any():
+        order = order[np.argsort(bits[order], kind="stable")]
     # Callers cache and share the result, so it must not be modified.
     order.flags.writeable = False
     return order
@@ -112,13 +115,34 @@ def make_fast_permutation(seed: int, stream: int, size: int) -> Integers:
         >>> sorted(make_fast_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
-    # Each key holds its index in the low bits. Keys are then unique, so the result does
-    # not depend on the sorting algorithm.
-    num_bits = size.bit_length()
-    keys = draw_bits(seed, stream, size) << np.uint64(num_bits)
-    keys |= np.arange(size, dtype=np.uint64)
+    keys = _draw_keys(seed, stream, size)
     keys.sort()
-    return (keys & np.uint64(2**num_bits - 1)).astype(np.int64)
+    return (keys & np.uint64(2 ** size.bit_length() - 1)).astype(np.int64)
+
+
+def mark_first(seed: int, stream: int, size: int, count: int) -> NDArray[np.bool_]:
+    """Returns a mask of the first `count` indices of `make_fast_permutation`.
+
+    The other indices need not be sorted for that, which saves most of the time.
+
+    Example:
+        >>> mask = mark_first(0, 3, 9, 2)
+        >>> mask[make_fast_permutation(0, 3, 9)].astype(int).tolist()
+        [1, 1, 0, 0, 0, 0, 0, 0, 0]
+    """
+    if not 0 < count < size:
+        return np.full(size, count > 0)
+    keys = _draw_keys(seed, stream, size)
+    return np.asarray(keys < np.partition(keys, count)[count])
+
+
+def _draw_keys(seed: int, stream: int, size: int) -> NDArray[np.uint64]:
+    """Returns the random keys by which `make_fast_permutation` orders the indices."""
+    # Each key holds its index in the low bits. Keys are then unique, so their order
+    # does not depend on the sorting algorithm.
+    keys = draw_bits(seed, stream, size) << np.uint64(size.bit_length())
+    keys |= np.arange(size, dtype=np.uint64)
+    return keys
 
 
 def count_sampled_rows(num_rows: int) -> int:

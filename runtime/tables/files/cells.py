@@ -16,6 +16,7 @@ import unicodedata
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
@@ -89,6 +90,8 @@ class ColumnType(NamedTuple):
             column = column.cast(pa.string())
             is_missing = pc.is_in(column, pa.array(self.missing_values, pa.string()))
             return pc.if_else(is_missing, "", column)
+        if self.kind == "names" and not self.missing_values and is_bare(column):
+            return column
         column = self.strip(column)
         if self.kind == "numbers":
             return _parse_numbers(column, "," if self.form == "comma" else ".")
@@ -185,6 +188,30 @@ def may_contain(column: pa.ChunkedArray, characters: bytes) -> bool:
     buffers = (chunk.buffers()[2] for chunk in column.cast(pa.string()).chunks)
     texts = (buffer.to_pybytes() for buffer in buffers if buffer)
     return any(character in text for text in texts for character in characters)
+
+
+def is_bare(column: pa.ChunkedArray) -> bool:
+    """Returns whether each text has one or more ASCII characters, and none is a space.
+
+    Such a column needs neither trimming nor normalizing. The check runs over its raw
+    memory, which takes a tenth of the time of those passes. A control character counts
+    as a space, and a null usually counts as an empty text.
+
+    Example:
+        >>> [is_bare(pa.chunked_array([["a", text]])) for text in ("b", "b ", "", "é")]
+        [True, False, False, False]
+    """
+    if column.type != pa.string():
+        return False
+    for chunk in filter(len, column.chunks):
+        _, offsets, characters = chunk.buffers()
+        bounds = np.frombuffer(offsets, np.int32, len(chunk) + 1, 4 * chunk.offset)
+        if (bounds[1:] == bounds[:-1]).any():
+            return False
+        # As signed numbers, the bytes of characters beyond ASCII are negative.
+        if np.frombuffer(characters, np.int8)[bounds[0] : bounds[-1]].min() <= ord(" "):
+            return False
+    return True
 
 
 def _map_distinct(

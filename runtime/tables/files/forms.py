@@ -64,13 +64,16 @@ def examine_column(
         is_plain = kind == "numbers" and block.file.has_numbers(name)
         if is_plain and "comma" in misfits:
             return Evidence({})
-        texts, own = block.read_column(name), {}
+        texts = block.read_column(name)
         if is_plain and not may_contain(texts, b"."):
             return Evidence({})
+        own: dict[str, tuple[RowBlock, int, str]] = {}
         parsed: list[pa.ChunkedArray] = []
-        for form in FORMS[kind]:
+        # Plain numbers are tried with the comma first. If that does not fit, they need
+        # not be parsed with the point, since there is nothing to compare them with.
+        for form in reversed(FORMS[kind]) if is_plain else FORMS[kind]:
             is_same = kind == "numbers" and parsed and not may_contain(texts, b".,")
-            if form in misfits or is_same:
+            if form in misfits or is_same or (is_plain and own):
                 continue
             column_type = ColumnType(kind, form, config.missing_values)
             # If a form does not fit, the first 100 rows usually show it, which saves

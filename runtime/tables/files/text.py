@@ -5,12 +5,12 @@ of one row, and may span lines if a value is quoted. The CSV parser gives every 
 as text, because `reading.py` decides a column's type for all files together.
 """
 
-import codecs
 import contextlib
 import functools
 import io
 import json
 import re
+from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ import pyarrow.json
 
 from diamond.dsl.diagnostics.wording import format_count, shorten
 from diamond.runtime.failures import DataError
-from diamond.runtime.tables.files.cells import may_contain
+from diamond.runtime.tables.files.cells import is_bare, may_contain
 from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, repeat
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
@@ -41,7 +41,7 @@ class Part(NamedTuple):
 
     path: Path
     dialect: Dialect
-    data: bytes
+    data: bytes | bytearray
     first_line: int
 
     def make_error(self, offset: int, problem: str) -> DataError:
@@ -53,13 +53,13 @@ class Part(NamedTuple):
 Parser = Callable[[Part], pa.Table]
 
 
-def count_lines(data: bytes) -> int:
+def count_lines(data: bytes | bytearray) -> int:
     """Counts line ends, whether they are those of Unix, Windows or old Macs."""
     num_returns = data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0
-    # NumPy counts four times as fast as `bytes.count`.
-    return (
-        int(np.count_nonzero(np.frombuffer(data, np.uint8) == ord("\n"))) + num_returns
-    )
+    # NumPy counts four times as fast as `bytes.count`, and faster still in pieces that
+    # fit the processor's cache.
+    pieces = np.array_split(np.frombuffer(data, np.uint8), len(data) // 2**18 + 1)
+    return sum(int(np.count_nonzero(x == ord("\n"))) for x in pieces) + num_returns
 
 
 def split_records(
@@ -72,29 +72,35 @@ def split_records(
     """
     buffer, start, line, limit = bytearray(), 0, dialect.first_line, part_bytes
 
-    def cut(size: int) -> Part:
-        data = bytes(memoryview(buffer)[0 if start else dialect.start : size])
-        return Part(path, dialect, data.removeprefix(codecs.BOM_UTF8), line)
+    def find_records(data: bytearray) -> bytearray:
+        """Skips any header and byte order mark, and otherwise returns `data` itself."""
+        data = data if start else data[dialect.start :]
+        return data.removeprefix(BOM_UTF8) if data.startswith(BOM_UTF8) else data
 
     for chunk in chunks:
         buffer += chunk
         while len(buffer) >= limit:
-            part = cut(limit)
+            # The buffer itself is shortened and becomes the part, and only the few
+            # bytes after the part's last record are copied, into a new buffer.
+            rest = buffer[limit:]
+            del buffer[limit:]
+            part = Part(path, dialect, data := find_records(buffer), line)
             if end := _find_last_record_end(part):
-                size = limit - len(part.data) + end
-                part = part._replace(data=part.data[:end])
+                size, buffer = limit - len(data) + end, data[end:] + rest
+                del data[end:]
                 yield range(start, start + size), part
-                del buffer[:size]
-                line += count_lines(part.data)
+                line += count_lines(data)
                 start, limit = start + size, part_bytes
             elif limit < MAX_ROW_BYTES:
+                buffer += rest
                 limit += part_bytes
             else:
                 problem = f"a row is longer than {MAX_ROW_BYTES // 2**20} MiB"
                 advice = f"shorten it, or if a quote is open, {QUOTE_ADVICE}"
                 raise part.make_error(0, f"{problem}: {advice}")
     if buffer:
-        yield range(start, start + len(buffer)), cut(len(buffer))
+        part = Part(path, dialect, find_records(buffer), line)
+        yield range(start, start + len(buffer)), part
 
 
 def _has_quotes(part: Part) -> bool:
@@ -154,7 +160,7 @@ def parse_csv(part: Part) -> pa.Table:
     if not dialect.columns or not data or data.isspace():
         return pa.table({})
     separator = dialect.separator.encode()
-    if _has_quotes(part):
+    if has_quotes := _has_quotes(part):
         is_plain = _has_plain_quotes(part, len(data))
         match = None if is_plain else re.match(_match_text(dialect).encode(), data)
         if match and match.end() < len(data):
@@ -214,7 +220,7 @@ def parse_csv(part: Part) -> pa.Table:
     # A file that was concatenated from several repeats the header, which is not a row.
     header = [dialect.columns] if dialect.header and len(names) > 1 else []
     table = _drop_rows(table, [[""] * len(names), *header])
-    if _has_quotes(part):
+    if has_quotes:
         _check_swallowed_rows(part, table)
     check_totals(part, table)
     return table.rename_columns(list(dialect.columns))
@@ -224,7 +230,7 @@ def _drop_rows(table: pa.Table, rows: Sequence[Sequence[str]]) -> pa.Table:
     """Removes the rows that have the cells of one of `rows`."""
     matches = [pa.scalar(True)] * len(rows)
     for column, *cells in zip(table.columns, *rows, strict=True):
-        column = pc.utf8_trim_whitespace(column)
+        column = column if is_bare(column) else pc.utf8_trim_whitespace(column)
         are_equal = (pc.equal(column, cell).fill_null(False) for cell in cells)
         matches = list(map(pc.and_, matches, are_equal))
         if not any(pc.any(each).as_py() for each in matches):

@@ -36,6 +36,10 @@ from diamond.runtime.tables.rows.layout import read_features
 from diamond.runtime.tables.rows.text_column import TextColumn
 from diamond.runtime.tables.scans import ColumnLayout, TableStats
 
+# Categories become one-hot columns for this many rows at a time. The intermediate
+# arrays then stay in the processor's cache, even when a whole table is expanded.
+EXPANDED_ROWS = 2**13
+
 
 class InputEncoder(NamedTuple):
     """The preprocessing of a table's input columns.
@@ -187,12 +191,15 @@ class InputEncoder(NamedTuple):
             digits = np.ascontiguousarray(compact[:, start:], "<f4").view(np.uint8)
             return np.hstack([compact[:, :start], digits], dtype=compact.dtype)
         inputs = np.zeros((len(compact), self.width), compact.dtype)
-        inputs[:, :start] = compact[:, :start]
-        all_codes = compact[:, start:].T.astype(np.int64)
-        for codes, values in zip(all_codes, self.stats.categories, strict=True):
-            rows = np.flatnonzero(codes >= 0)
-            inputs[rows, start + codes[rows]] = 1
-            start += len(values)
+        offsets = np.cumsum([start, *map(len, self.stats.categories)])[:-1]
+        for first in range(0, len(compact), EXPANDED_ROWS):
+            span = slice(first, first + EXPANDED_ROWS)
+            source, piece = compact[span], inputs[span]
+            piece[:, :start] = source[:, :start]
+            all_codes = source[:, start:].T.astype(np.int64)
+            for codes, offset in zip(all_codes, offsets, strict=True):
+                rows = np.flatnonzero(codes >= 0)
+                piece[rows, offset + codes[rows]] = 1
         return inputs
 
     def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:

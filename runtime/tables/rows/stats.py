@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data.sampling import make_fast_permutation
+from diamond.runtime.data.sampling import mark_first
 from diamond.runtime.failures import DataError
 from diamond.runtime.tables.files.columns import (
     ColumnKind,
@@ -120,11 +120,7 @@ def make_held_out_mask(
     """Returns `bool[rows]`, marking the held-out rows of a block."""
     if split.threshold is not None:
         return read_split_keys(block, config) >= split.threshold
-    mask = np.zeros(block.num_rows, bool)
-    if split.counts[block_index]:
-        order = make_fast_permutation(0, block_index, block.num_rows)
-        mask[order[: split.counts[block_index]]] = True
-    return mask
+    return mark_first(0, block_index, block.num_rows, split.counts[block_index])
 
 
 def scan_rows(
@@ -210,7 +206,9 @@ def _scan_block(
     for_sums = block.file.has_cohort
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
-        numbers = read_features(block, layout)[is_train].astype(np.float64)
+        # `compress` selects rows several times as fast as indexing with the mask.
+        numbers = read_features(block, layout).compress(is_train, axis=0)
+        numbers = numbers.astype(np.float64, copy=False)
     # Infinities are skipped here, and refused when the rows are encoded.
     is_finite = np.isfinite(numbers)
     shares: NDArray[Any] = is_finite
@@ -229,7 +227,10 @@ def _scan_block(
         numbers = np.where(is_finite, numbers, 0)
 
     def add_up(values: NDArray[Any]) -> Any:
-        return (values if is_whole else shares * values).sum(axis=0)
+        values = values if is_whole else shares * values
+        # Both functions add the rows in order, and `einsum` is four times as fast. But
+        # they round a single column differently, and a run must keep its statistics.
+        return np.einsum("ij->j", values) if values.shape[1] > 1 else values.sum(axis=0)
 
     means = add_up(numbers) / np.where(counts, counts, 1)
     # The computed mean of a constant column may be off by a rounding error. The
@@ -242,7 +243,8 @@ def _scan_block(
         means = np.where(lowest == highest, lowest, means)
     # The squares are taken about the block's mean, since E[x^2] - E[x]^2 suffers from
     # cancellation.
-    sum_squares = add_up((numbers - means) ** 2)
+    numbers -= means
+    sum_squares = add_up(np.square(numbers, out=numbers))
     categories = [
         {} if limit == HASHED else _count_values(block, name, "text", limit, None)
         for name in layout.categories

@@ -61,3 +61,12 @@ def test_a_permutation_is_the_stable_order_of_its_random_bits(monkeypatch, num_b
     monkeypatch.setattr(sampling, "draw_bits", lambda *_: bits)
     expected = np.argsort(bits, kind="stable")
     np.testing.assert_array_equal(sampling.make_permutation(0, 0, 1000), expected)
+
+
+@pytest.mark.parametrize("size", [0, 1, 8, 100])
+def test_the_marked_indices_begin_the_fast_permutation(size):
+    order = sampling.make_fast_permutation(2, 5, size)
+    for count in range(size + 2):
+        mask = sampling.mark_first(2, 5, size, count)
+        assert mask.shape == (size,)
+        assert np.flatnonzero(mask).tolist() == sorted(order[:count])

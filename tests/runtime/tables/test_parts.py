@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.csv
 import pytest
 
 from diamond.dsl.vocabulary import MeanSquaredError, Table
@@ -15,6 +16,8 @@ from diamond.runtime.data import DataError
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.tables.files import cells, convert, source, text
 from diamond.runtime.tables.files.dialect import Dialect
+from diamond.runtime.tables.open import scan_table
+from diamond.runtime.tables.rows import inputs
 
 COLUMNS = {
     "plain": lambda i: f"{i / 7:.5f}",
@@ -99,3 +102,52 @@ def test_plain_quotes_are_those_that_the_full_grammar_closes(is_padded):
             num_plain += b'"' in data
         assert text._find_last_record_end(part) == records.match(data).end(), data
     assert num_plain > 300
+
+
+@pytest.mark.parametrize("odd", ["", " a", "a\t", "\x1fa", "a\xa0", "e\u0301", None])
+def test_only_names_that_need_no_cleaning_skip_it(odd):
+    names = pa.array(["a", odd, "b", "NA"])
+    careful = cells.ColumnType("names", missing_values=("unused",))
+    for start, stop in itertools.combinations(range(5), 2):
+        column = pa.chunked_array([["c"], [], names[start:stop]], pa.string())
+        assert cells.is_bare(column) == (not start <= 1 < stop)
+        assert cells.ColumnType("names").convert(column) == careful.convert(column)
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 5, 100])
+def test_parts_have_every_record_once_and_know_their_place(chunk_bytes):
+    mark, header = "\ufeff".encode(), b"a long header\n"
+    rows = [b"1,2\r\n", b'"a long\nvalue",3\n', mark + b"4,5,6\n", b"7,8"]
+    data = header + b"".join(rows)
+    dialect = Dialect("utf-8", ",", quotes="double", first_line=2, start=len(header))
+    chunks = (data[i : i + chunk_bytes] for i in range(0, len(data), chunk_bytes))
+    parts = list(text.split_records(Path(), dialect, chunks, 10))
+    assert [(span, part.data, part.first_line) for span, part in parts] == [
+        (range(19), rows[0], 2),
+        (range(19, 36), rows[1], 3),
+        (range(36, 45), b"4,5,6\n", 5),
+        (range(45, 48), rows[3], 6),
+    ]
+
+
+def test_categories_are_expanded_alike_in_pieces(tmp_path, monkeypatch):
+    write(tmp_path, COLUMNS)
+    monkeypatch.setattr(inputs, "EXPANDED_ROWS", 7)
+    rows = read(tmp_path)
+    assert rows[:, 1].tolist() == list(range(60))
+    np.testing.assert_array_equal(rows[:, 4:7], np.tile(np.eye(3), (20, 1)))
+
+
+@pytest.mark.parametrize("width", [1, 2, 9])
+def test_statistics_keep_their_last_bit(tmp_path, width):
+    # A run stores its statistics, so a faster way to add must round as `sum` does.
+    random = np.random.default_rng(0)
+    x = random.normal(size=(300, width)) * 10.0 ** random.uniform(-9, 9, (300, 1))
+    x = x.astype(np.float32).astype(np.float64)
+    columns = {f"x{i}": x[:, i] for i in range(width)}
+    pyarrow.csv.write_csv(pa.table(columns | {"y": x[:, 0]}), tmp_path / "t.csv")
+    term = Table("t.csv", "y", 4, scale="standard", held_out=0.0)
+    stats = scan_table(term, ReadOptions(tmp_path, loss=MeanSquaredError())).stats
+    means = x.sum(axis=0) / len(x)
+    assert stats.means == tuple(means)
+    assert stats.sum_squares == tuple(((x - means) ** 2).sum(axis=0))
