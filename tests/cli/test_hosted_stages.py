@@ -153,6 +153,9 @@ def test_replicas_add_their_rounds_to_the_upload_the_time_and_the_memory():
         stage = each.stages[0]._replace(temporaries={"update": 0})
         state = count_state_bytes(stage.plan)
         assert stage.peak_bytes == num_copies * state + stage.sums
+        # The next steps go on from the old state, so it also lies beside their passes.
+        stage = stage._replace(temporaries={"update": 0, "backward": 10**9})
+        assert stage.peak_bytes == num_copies * state + stage.sums + 10**9
     size = FRAME_RATIO * 4 * pair.stages[0].plan.num_parameters
     waiting = (2 * 8 * size / 1e6 + 2 * 0.03) / 4
     assert pair.time.step.seconds - alone.time.step.seconds == approx(waiting, rel=0.02)

@@ -82,22 +82,25 @@ class StageEstimate(NamedTuple):
         """The most memory that one of the stage's devices needs."""
         plan = self.plan
         state = peak_memory.count_state_bytes(plan)
-        # The gradients' sums are kept until the other replicas have answered. So is the
-        # old state under a delayed exchange, since the next steps go on from it.
-        is_far = plan.axes[0].size > 1
-        subjects = {
-            exchange.subject
-            for exchange in plan.exchanges
-            if is_far and exchange.agreement.axis == plan.axes[0].name
-            if exchange.subject == "gradients" or exchange.delay
-        }
+        outer = plan.axes[0]
+        far = [x for x in plan.exchanges if x.agreement.axis == outer.name]
         frozen = sum(t.elements for t in plan.local_tensors if not t.is_updated)
         copies = {
             "gradients": self.sums,
             "parameters": state - frozen * count_value_bytes(plan),
         }
-        copy = max((copies[subject] for subject in subjects), default=0)
-        extra = max(*self.temporaries.values(), self.temporaries["update"] + copy)
+        extra = max(self.temporaries.values())
+        for exchange in far if outer.size > 1 else ():
+            # The gradients' sums are kept until the other replicas have answered. So is
+            # the old state under a delayed exchange, since the next steps go on from
+            # it. With a delay, the copy therefore also lies beside those steps' passes.
+            if exchange.delay:
+                beside = max(self.temporaries.values())
+            elif exchange.subject == "gradients":
+                beside = self.temporaries["update"]
+            else:
+                continue
+            extra = max(extra, beside + copies[exchange.subject])
         return max(state + self.sums + extra, self.start)
 
 
