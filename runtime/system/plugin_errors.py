@@ -33,13 +33,17 @@ def list_plugin_files(folders: Iterable[Path]) -> set[str]:
     """Returns the files of the modules that were imported from resolved `folders`."""
     files = set()
     for folder in folders:
+        # Resolving the paths of all the thousands of modules would take a second, so
+        # only those are tried that have the name of something in the folder.
+        names = {x.name.removesuffix(".py") for x in folder.glob("*")}
+        names -= {"diamond", "__main__"}
         for name, module in list(sys.modules.items()):
             file = getattr(module, "__dict__", {}).get("__file__")
             package = name.partition(".")[0]
             # Lying somewhere under the folder is not enough, since the folder may also
             # hold a virtual environment with other libraries. The file must be where
             # the module's name would put it, directly in the folder.
-            if file and package not in ("diamond", "__main__"):
+            if file and package in names:
                 path, root = Path(file).resolve(), folder / package
                 if path == folder / f"{package}.py" or path.is_relative_to(root):
                     files.add(file)
