@@ -65,6 +65,9 @@ def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, ...]:
         inside = jnp.where((window >= 0) & (window < size), window, first)
         at = at[:, None, :, None] * size + inside[:, None]
         at = at.reshape(len(at) * len(window), -1)
+    # Without the barrier, JAX 0.12 computes the positions again for each value that it
+    # compares, which makes the pool four times as slow.
+    at = lax.optimization_barrier(at)
     pixels = jnp.moveaxis(x, -rank - 1, -1)
     pixels = pixels.reshape(-1, math.prod(x.shape[-rank:]), pixels.shape[-1])
     indices = jnp.take_along_axis(at[None], pixels[:, at].argmax(2), 2, mode="clip")
