@@ -205,8 +205,12 @@ class OffloadedLowering(Lowering):
             state, jax.tree.leaves(gradients), model, active
         )
         noting = task.optimizer._replace(update=update)
+        # The noted arrays must have their own shapes, which `vectorize_update` changes
+        # for an optimizer that is known to be elementwise.
+        traits = task.optimizer_traits._replace(is_elementwise=False)
+        task_noting = task._replace(optimizer_traits=traits).with_optimizer(noting)
         state, norms = member_step.update_and_exchange(
-            state, leaves, task.with_optimizer(noting), model, active
+            state, leaves, task_noting, model, active
         )
         gradients, updates = noted
         if plan.offload == "optimizer":

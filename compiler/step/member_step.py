@@ -18,6 +18,7 @@ from functools import partial
 import jax
 import optax
 
+from diamond.compiler.convolutions.updates import Optimize, vectorize_update
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
 from diamond.compiler.step.accumulation import GradientResult
@@ -263,9 +264,10 @@ def _run_optimizer(
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _select_optimized(owned, gradient_exchanges)
-    params, opt_state = model.rows.optimize(
-        task.optimizer, gradients, state.optimizer, params
-    )
+    optimize: Optimize = partial(model.rows.optimize, task.optimizer)
+    if task.optimizer_traits.is_elementwise:
+        optimize = vectorize_update(optimize)
+    params, opt_state = optimize(gradients, state.optimizer, params)
     leaves = jax.tree.leaves(params)
     for bound in gradient_exchanges:
         if bound.mixer.fix_optimizer_state is not None:

@@ -241,6 +241,7 @@ class OptimizerTraits(NamedTuple):
         mask_trained: Maps parameters to a tree that is False for the frozen ones.
         learning_rate: Its schedule, if the scheme names one.
         describe: Returns what `explain` says of it.
+        is_elementwise: Whether it is known to give the same result for any shape.
     """
 
     opaque: optax.GradientTransformation | None = None
@@ -249,6 +250,7 @@ class OptimizerTraits(NamedTuple):
     mask_trained: Callable[[Params], Any] | None = None
     learning_rate: optax.Schedule | None = None
     describe: Callable[..., str] = str
+    is_elementwise: bool = False
 
 
 class Task(NamedTuple):

@@ -33,7 +33,7 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
-from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
+from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.queries.roles import (
     find_rate_schedule,
@@ -72,8 +72,9 @@ def make_optimizer(
     has_groups = bool(train.groups or train.adapt or model.frozen)
     calls = [group.optimizer for group in train.groups if group.optimizer]
     calls += [train.optimizer] if override is None else []
-    joins_shards = any(call.name in JOINS_SHARDS for call in calls)
-    is_opaque = override is not None or any(is_own_optimizer(x.name) for x in calls)
+    names = {call.name for call in calls}
+    joins_shards = not JOINS_SHARDS.isdisjoint(names)
+    is_opaque = override is not None or any(map(is_own_optimizer, names))
     if is_opaque and joins_shards:
         raise ValueError(
             f"`muon` cannot train beside an optimizer from Python{NOT_BUILT}: name "
@@ -129,6 +130,7 @@ def make_optimizer(
         rebuild=build if override is None else None,
         mask_trained=mask_trained if has_groups else None,
         describe=describe,
+        is_elementwise=not is_opaque and NOT_ELEMENTWISE.keys().isdisjoint(names),
     )
 
 

@@ -6,12 +6,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 
+import diamond
 from diamond.compiler import compat
-from diamond.compiler.convolutions import choice, patches, winograd
+from diamond.compiler.convolutions import choice, patches, updates, winograd
 from diamond.compiler.step.privacy import example_gradients
+from diamond.dsl.load import load_text
 
 FLAX, TORCH = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
 
@@ -266,3 +269,33 @@ def test_jax_s_setting_of_the_precision_turns_winograd_off(chosen):
         traced = jax.jit(differentiate(make_layer())).trace(*arguments)
     compat._lower(traced, make_mesh(), None)
     assert set(chosen) == GRADIENT
+
+
+@pytest.mark.parametrize(("optimizer", "is_merged"), [("adamw", True), ("sm3", False)])
+def test_an_elementwise_optimizer_gets_kernels_with_long_rows(
+    monkeypatch, optimizer, is_merged
+):
+    class Model(nnx.Module):
+        def __init__(self):
+            self.kernel = nnx.Param(*draw((2, 4, 3, 3), dtype="float32"))
+
+    def step(min_size):
+        monkeypatch.setattr(updates, "MIN_SIZE", min_size)
+        scheme, _ = load_text(f"train {{ optimizer = {optimizer}(lr = 0.1) }}")
+        batch = {"x": np.ones((1, 1), "float32")}
+        program = diamond.compile(
+            scheme,
+            Model(),
+            lambda m, b: (m.kernel[...] ** 2 * b["x"]).sum(),
+            batch=batch,
+        )
+        state, _ = program.step(program.init(jax.random.key(0)), batch)
+        return jax.tree.leaves(state.params)[0]
+
+    merged, merge = [], updates._merge_last_dims
+    monkeypatch.setattr(
+        updates, "_merge_last_dims", lambda x: merged.append(merge(x)) or merged[-1]
+    )
+    result = step(min_size=1)
+    assert ((2, 1, 1, 36) in {x.shape for x in merged}) == is_merged
+    np.testing.assert_array_equal(result, step(min_size=100))
