@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from flax import nnx
 
+from diamond.compiler.step.batch_tree import name_nodes
 from diamond.compiler.step.task import count_gathered_parts, override_gather
 from diamond.runtime.hub.graphs import tracing
 from diamond.runtime.hub.graphs.graph import (
@@ -338,7 +339,8 @@ class TorchLoss:
 
     def _compute(self, model: Any, batch: Any) -> Any:
         if isinstance(self.torch_loss, torch.nn.Module):
-            return self.torch_loss(_compute_logits(model, batch["x"]), batch["y"])
+            parts = name_nodes(batch)  # The parts of a pair are named `x` and `y` too.
+            return self.torch_loss(_compute_logits(model, parts["x"]), parts["y"])
         return self.torch_loss(model, batch)
 
     def _replay(self, batch: Any, outputs: list[Any]) -> Any:

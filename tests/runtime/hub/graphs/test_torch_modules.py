@@ -171,6 +171,12 @@ def test_ignored_and_weighted_targets_count_over_the_whole_batch():
     )
 
 
+def test_a_criterion_takes_the_pairs_of_a_tensor_dataset():
+    model, criterion = Net(), nn.CrossEntropyLoss()
+    found = train_here(model, criterion, (BATCH["x"], BATCH["y"]))
+    np.testing.assert_equal(found, train_here(model, criterion))
+
+
 def smooth_and_weigh(model, batch):
     logits, weights = model(batch["x"]), model.weights
     return F.cross_entropy(logits, batch["y"], weights, label_smoothing=0.1)
