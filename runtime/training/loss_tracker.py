@@ -73,7 +73,12 @@ class LossTracker:
             if step <= self.schedule.log_every and may_show:
                 with np.errstate(invalid="ignore"):  # `flush` reports a divergence.
                     first_loss = average_local_shards(self._pending[step - 1]["loss"])
-                self.progress.report_loss(step - 1, first_loss)
+                if step == 2 and self.peers.num_processes > 1:
+                    # Without the remark, this would seem to differ from one process's.
+                    note = f"step 1: loss {first_loss:.4g} on this process's examples"
+                    self.progress.note(note)
+                else:
+                    self.progress.report_loss(step - 1, first_loss)
             self.progress.advance(step - 1)
         if (step - 1) % self.schedule.log_every == 0:
             # NumPy results have no `is_ready`, and are complete on return.

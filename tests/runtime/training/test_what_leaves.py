@@ -49,6 +49,15 @@ def test_sites_that_agree_evaluate_their_own_replicas():
         assert program.evaluate_parts.call_args.kwargs == {"equal_axis": equal_axis}
 
 
+def test_a_first_loss_says_if_it_is_that_of_one_process_among_several():
+    progress, peers = Mock(), SimpleNamespace(num_processes=2)
+    schedule = TrainingSchedule(6, log_every=4)
+    tracker = LossTracker(Drift(), None, progress, peers, 2, schedule, UNKNOWN_WORK)
+    for step in 1, 2:
+        tracker.add(step, {"loss": jax.numpy.array([2.5])})
+    progress.note.assert_called_once_with("step 1: loss 2.5 on this process's examples")
+
+
 def test_no_loss_of_too_few_steps_leaves():
     sent, records = [], []
     peers = SimpleNamespace(all_gather=lambda value: sent.append(value) or [value])
