@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.machine import BUS_BANDWIDTH, Engine, Machine
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.money import RunCost, estimate_runs
 from diamond.compiler.islands.stages.estimates import StageEstimate
@@ -168,6 +168,10 @@ class Pricer:
         else:
             runs = estimate_runs(candidate.scheme, plan, self.machine, plan.steps)
         runs = [run for run in runs if self._engine in (None, run.engine)]
+        # CPU devices on a bus share one process, whereas each actor needs its own.
+        bandwidth = plan.axes[0].bandwidth if plan.axes else None
+        if self.machine.platform == "cpu" and (bandwidth or 0) >= BUS_BANDWIDTH:
+            runs = [run for run in runs if run.engine == "mesh"] or runs
         return candidate._replace(penalty=penalty, runs=runs)
 
     def count_coding(self, candidate: Candidate) -> Candidate:

@@ -52,6 +52,17 @@ def test_derived_plans_equal_those_traced_anew():
         assert replace(candidate.plan, work=None) == traced, rule
 
 
+def test_cpu_devices_that_share_a_process_are_no_actors():
+    cpu = replace(A100, platform="cpu")
+    for link, engines in (("10", {"mesh", "actors"}), ("100", {"mesh"})):
+        text = MLP[: MLP.index("hardware")] + (
+            f"hardware {{ link chip = {link} Gbit/s, 5 us }}\nmesh {{ chip = 2 }}\n"
+            "replicas over chip { }"
+        )
+        candidate = Pricer(Source("a", text), (), Path(), cpu).price({})
+        assert {run.engine for run in candidate.runs} == engines
+
+
 def test_a_chosen_delay_is_at_most_its_period():
     rule = "local(every = 4, delay = auto, progress = keep)"
     text = MLP + f"replicas over site {{ consistency = {rule} }}\n"
