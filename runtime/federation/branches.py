@@ -130,7 +130,11 @@ def copy_checkpoint(
             f"that of the same run and step. {_WITHOUT_IT}"
         )
     with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
-        if origin.blocks.exists():
+        # The checksums are those of the data that the origin read last, which may have
+        # changed since this checkpoint.
+        latest = origin.checkpoints / format_step_name(max(origin.list_saved_steps()))
+        fields = manifest.read_manifest(latest).meta.get("fields")
+        if origin.blocks.exists() and fields == saved.meta.get("fields"):
             shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
         # Frozen weights, such as the base under LoRA, lie beside the step's folder.
         frozen_name = frozen.read_reference(saved).directory

@@ -184,6 +184,26 @@ def test_a_site_that_lacks_the_step_omits_the_option_as_advised(tmp_path, monkey
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:D153")
+def test_a_branch_from_before_a_change_takes_the_former_data(tmp_path, monkeypatch):
+    write = partial(write_scheme, "consistency = local(every = 2)", train="archive = 4")
+    study = Consortium(tmp_path, write(steps=4), monkeypatch)
+    study.train()
+    file = tmp_path / "site0/site0.csv"
+    former = file.read_text()
+    file.write_text("\n".join(former.splitlines()[:-10]) + "\n")
+    study.text = write(steps=8)
+    study.train_again()
+    starts = [x / STEP_4 for x in (*map(study.site_dir, (0, 1)), study.run_dir)]
+    move_on(study, "branch")
+    file.write_text(former)
+    joins = (partial(study.join, x, branch_from=starts[x]) for x in (0, 1))
+    futures = list(map(study.start, joins))
+    assert study.serve(branch_from=starts[-1]).steps == 8
+    assert all(x.result(PATIENCE).steps == 8 for x in futures)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
 @pytest.mark.parametrize("method", ["update_scheme", "write_model"])
 def test_a_kept_step_survives_a_kill_while_it_is_replaced(
     method, tmp_path, monkeypatch
