@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.runtime.checkpoints import manifest
-from diamond.runtime.failures import wrap_os_errors
+from diamond.runtime.failures import Failure, wrap_os_errors
 from diamond.runtime.storage import files
 
 # The suffix is not `.backup`, which a user may well have given to a copy of their own.
@@ -24,6 +24,9 @@ def share_folder(source: Path, target: Path) -> None:
     # The manifest comes last, since a folder counts as complete once it has that file.
     all_but_manifest = shutil.ignore_patterns(manifest.NAME)
     shutil.copytree(source, target, ignore=all_but_manifest, copy_function=_share_file)
+    # A power cut must not leave a complete folder whose files were never written.
+    for folder, _, _ in os.walk(target):
+        manifest.fsync_directory(Path(folder))
     files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
 
 
@@ -41,7 +44,9 @@ def keep_backup(step: Path) -> Iterator[None]:
                 share_folder(step, step.with_suffix(_BACKUP_SUFFIX))
         yield
     except Exception:
-        restore_backups(step.parent)
+        # The first error says what went wrong, and the next start tries this again.
+        with contextlib.suppress(Failure):
+            restore_backups(step.parent)
         raise
     restore_backups(step.parent)
 
@@ -67,3 +72,5 @@ def _share_file(source: str, target: str) -> None:
         os.link(source, target)
     except OSError:
         shutil.copyfile(source, target)
+        with Path(target).open("rb") as file:
+            files.sync(file.fileno())
