@@ -3,8 +3,8 @@
 XLA vectorizes an elementwise loop along the last dim of its array. PyTorch stores a
 kernel with its taps last, so that dim often has three elements, and a step of Adam then
 takes three times as long as for a matrix of the same size. An elementwise optimizer
-gives the same result for any shape, so it gets such kernels with their last dims
-merged. That copies nothing, since the order of the elements in memory stays the same.
+gives the same result for any shape, up to rounding, so it gets such kernels with their
+last dims merged. The order of their elements in memory stays the same.
 """
 
 import math
@@ -13,7 +13,6 @@ from typing import Any
 
 import jax
 
-from diamond.compiler import compat
 from diamond.compiler.convolutions.chunks import store
 
 # A vector register of AVX2 holds this many values in fp32.
@@ -25,15 +24,7 @@ Optimize = Callable[[Any, Any, Any], Any]
 
 
 def vectorize_update(optimize: Optimize) -> Optimize:
-    """Wraps `(gradients, state, params) -> (params, state)`, which must be elementwise.
-
-    The wrapper has no effect on accelerators, or where XLA partitions the arrays, since
-    it might then move a reshaped array between devices.
-    """
-    is_alone = jax.sharding.get_abstract_mesh().size <= 1
-    is_local = is_alone or compat.get_manual_device_kind() is not None
-    if not (is_local and compat.is_traced_for_cpu()):
-        return optimize
+    """Wraps `(gradients, state, params) -> (params, state)`, which is elementwise."""
 
     def optimize_merged(gradients: Any, state: Any, params: Any) -> Any:
         results = optimize(*jax.tree.map(_merge_last_dims, (gradients, state, params)))

@@ -241,7 +241,7 @@ class OptimizerTraits(NamedTuple):
         mask_trained: Maps parameters to a tree that is False for the frozen ones.
         learning_rate: Its schedule, if the scheme names one.
         describe: Returns what `explain` says of it.
-        is_elementwise: Whether it is known to give the same result for any shape.
+        is_elementwise: Whether its rule is known not to depend on an array's shape.
     """
 
     opaque: optax.GradientTransformation | None = None

@@ -298,4 +298,4 @@ def test_an_elementwise_optimizer_gets_kernels_with_long_rows(
     )
     result = step(min_size=1)
     assert ((2, 1, 1, 36) in {x.shape for x in merged}) == is_merged
-    np.testing.assert_array_equal(result, step(min_size=100))
+    np.testing.assert_allclose(result, step(min_size=100), rtol=1e-6)
