@@ -137,8 +137,8 @@ def format_bytes(num_bytes: float) -> str:
     """Formats a size with a binary unit prefix.
 
     Example:
-        >>> format_bytes(1536)
-        '1.5 KiB'
+        >>> format_bytes(1536), format_bytes(999.7 * 1024)
+        ('1.5 KiB', '999.7 KiB')
     """
     return _format_scaled(num_bytes, 1024, ["B", "KiB", "MiB", "GiB", "TiB"])
 
@@ -185,8 +185,8 @@ def format_money(amount: float, currency: str) -> str:
 def _format_scaled(value: float, base: int, units: list[str]) -> str:
     for unit in units[:-1]:
         if abs(value) < base:
-            # Three digits would print 1000 to 1023 in scientific notation.
-            digits = 4 if abs(value) >= 1000 else 3
+            # Three digits would print 999.5 to 1023 in scientific notation.
+            digits = 4 if abs(value) >= 999.5 else 3
             return f"{value:.{digits}g} {unit}"
         value /= base
     return f"{value:.3g} {units[-1]}"

@@ -221,7 +221,10 @@ def _read_npz(root: Path, name: str, config: Arrays) -> tuple[Any, ...]:
         def read(key: str) -> NamedArray:
             if key not in archive.files:
                 available = ", ".join(f"`{stored}`" for stored in archive.files)
-                raise DataError(f"{path} has no array `{key}`; it has {available}")
+                raise DataError(
+                    f"{path} has no array `{key}`; it has {available}: name those to "
+                    "use in `inputs` and `targets` of `data`"
+                )
             return NamedArray(f"`{key}` of {name}", archive[key], path, digest)
 
         try:
