@@ -63,6 +63,7 @@ def kill_and_resume(hosts, scheme, out, *options):
         assert "resuming from the checkpoint of step 6" in finish(processes)[0]
 
 
+@pytest.mark.slow
 def test_two_machines_survive_a_kill_with_the_losses_of_one_process(tmp_path):
     scheme = scheme_in(tmp_path, TINY)
     with links.opened(hosts=2) as network:

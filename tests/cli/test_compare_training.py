@@ -110,6 +110,7 @@ def test_the_report_fits_100_columns(call, file, curve):
         assert max(map(len, out.splitlines())) <= 100
 
 
+@pytest.mark.slow
 def test_an_edited_file_or_plugin_is_trained_anew(call, file, curve, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     Path("own_plugin.py").write_text("import own_part")

@@ -162,6 +162,7 @@ def test_an_export_spares_other_models_and_its_base(tmp_path):
         (base / name).unlink()
 
 
+@pytest.mark.fast_cases("svg")
 @pytest.mark.parametrize("ending", ["png", "pdf", "svg"])
 def test_a_chart_replaces_only_a_chart(call, run, scheme, tmp_path, ending):
     path = tmp_path / f"a.{ending}"

@@ -89,6 +89,7 @@ def test_rates_share_a_program_and_end_as_they_would_alone(sweep, call, opened):
     )
 
 
+@pytest.mark.slow
 def test_other_values_get_their_own_program_or_fail_alone(sweep, opened):
     text = f"{TEXT}mesh {{ chip = 2 }}\nreplicas over chip {{ }}\n"
     report = sweep(
@@ -106,6 +107,7 @@ def test_other_values_get_their_own_program_or_fail_alone(sweep, opened):
     assert all("33" in t["reason"] for t in report["trials"] if t["status"] == "failed")
 
 
+@pytest.mark.slow
 def test_a_search_goes_on_as_if_it_had_never_stopped(sweep):
     vary = f"{LR} = 1e-3 .. 1 log"
     whole = sweep(vary, "--trials", "10", "--out", "whole")
@@ -197,6 +199,7 @@ def test_a_value_that_is_set_does_not_vary(sweep):
     assert report["best"]["overrides"] == [f"{LR}=0.3", "train.clip=1"]
 
 
+@pytest.mark.slow
 def test_a_model_that_learns_by_sums_is_paused_and_searched(sweep, call):
     rows = [f"{i % 7},{i % 5},{int(i % 7 + i % 3 > 4)}" for i in range(200)]
     Path("t.csv").write_text("\n".join(["a,b,y", *rows]))

@@ -2,8 +2,8 @@
 
 import ast
 import builtins
+import functools
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent.parent
@@ -17,13 +17,16 @@ def _names(docstring: str, section: str) -> list[str]:
     return re.findall(r"^    (\w+):", found[1], re.MULTILINE) if found else []
 
 
-def _nodes() -> Iterator[tuple[str, ast.ClassDef | ast.FunctionDef, str]]:
+@functools.cache
+def _nodes() -> list[tuple[str, ast.ClassDef | ast.FunctionDef, str]]:
+    nodes = []
     for folder in FOLDERS:
         for path in sorted((ROOT / folder).rglob("*.py")):
             for node in ast.walk(ast.parse(path.read_text())):
                 if isinstance(node, ast.ClassDef | ast.FunctionDef):
                     where = f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
-                    yield where, node, ast.get_docstring(node) or ""
+                    nodes.append((where, node, ast.get_docstring(node) or ""))
+    return nodes
 
 
 def test_documented_attributes_exist():

@@ -34,6 +34,7 @@ def split(function, x):
     )
 
 
+@pytest.mark.slow
 def test_dropout_in_a_gradient_that_stays_a_call_trains_as_on_the_mesh(monkeypatch):
     # What jax 0.12.1 makes of `inline=True`. Dropout reads the rank inside that call.
     keep_call = functools.cache(lambda model: jax.jit(model._value_and_grad))

@@ -155,6 +155,7 @@ def _list_device_buffers() -> dict[int, int]:
     return {shard.unsafe_buffer_pointer(): shard.nbytes for shard in shards}
 
 
+@pytest.mark.slow
 def test_a_device_never_has_the_model_and_the_copies_are_as_planned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

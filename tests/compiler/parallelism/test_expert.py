@@ -118,7 +118,7 @@ def test_one_device_is_the_reference() -> None:
 QUICK = ["zero 3", "tensor", "int8"]
 
 
-@pytest.mark.fast_cases("zero 3", "tensor")
+@pytest.mark.fast_cases("tensor")
 @pytest.mark.parametrize("name", QUICK)
 def test_beside_other_axes(name: str) -> None:
     _hold(mixed(*PAIRS[name], model=FEW))

@@ -76,6 +76,7 @@ BESIDE = {
 }
 
 
+@pytest.mark.fast_cases("one_f_one_b-beside0")
 @pytest.mark.parametrize(
     ("schedule", "beside"),
     [

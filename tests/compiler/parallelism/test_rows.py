@@ -139,6 +139,7 @@ def test_lazy_adam_leaves_a_row_alone_until_it_recurs() -> None:
     assert np.flatnonzero((tables[0] != tables[1]).any(axis=1)).tolist() == [6]
 
 
+@pytest.mark.slow
 def test_rows_that_are_fetched_ahead_are_exact(monkeypatch) -> None:
     program = build(make_scheme(4, store="host"))
     expected = train(program)

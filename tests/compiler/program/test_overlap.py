@@ -99,7 +99,7 @@ def _fp64():
         yield
 
 
-@pytest.mark.fast_cases("both", "unsent kept")
+@pytest.mark.fast_cases("both")
 @pytest.mark.parametrize("name", SCHEMES)
 def test_it_is_what_the_reference_computes(name: str) -> None:
     pair = _pair(scheme_of(*SCHEMES[name]))

@@ -121,6 +121,7 @@ def test_the_arrival_of_an_earlier_round_does_not_stop_a_member(tmp_path, acts) 
     run.assert_equal_to_mesh()
 
 
+@pytest.mark.slow
 def test_a_shard_that_fails_ahead_of_its_turn_is_read_again(
     tmp_path, monkeypatch
 ) -> None:

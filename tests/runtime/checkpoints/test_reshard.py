@@ -130,6 +130,7 @@ def test_residuals_in_blocks_start_anew(tmp_path, name) -> None:
     other.step(state, data.batch_at(1))
 
 
+@pytest.mark.slow
 def test_what_belongs_to_devices_is_refused(tmp_path) -> None:
     clauses = over_site("compression = powersgd(rank = 2, feedback = true)", 2)
     for steps, text in ((2, clauses), (4, clauses.replace("host = 2", "host = 4"))):

@@ -40,6 +40,7 @@ def load(replicas="", train="steps = 6", data=""):
     return load_text(text, "tiny")[0]
 
 
+@pytest.mark.fast_cases("consistency = local(every = 3)-1")
 @pytest.mark.parametrize(
     ("replicas", "num_programs"),
     [("consistency = local(every = 3)", 1), ("compression = ternary", 2)],

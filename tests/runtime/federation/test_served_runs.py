@@ -81,7 +81,7 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
     assert all("`age`, `dose`" in text for text in study.shown)
 
 
-@pytest.mark.fast_cases("dense")
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, ROWS], ids=["dense", "rows"])
 def test_the_commands_serve_and_join_train_the_simulated_model(consortium, settings):
     study = consortium("consistency = local(every = 2)", steps=4, **settings)

@@ -50,6 +50,7 @@ def test_a_masked_run_ends_with_the_simulated_bits(tmp_path, monkeypatch, kinds)
     assert kinds >= {"roster", "seals", "moments", "keys"}
 
 
+@pytest.mark.slow
 def test_a_site_that_was_cut_off_catches_up(tmp_path, monkeypatch, kinds):
     clauses = "consistency = local(every = 2, outer = nesterov)"
     clauses += "; compression = randomk(density = 0.1)"

@@ -181,6 +181,7 @@ def test_images_are_scaled_as_in_training(tmp_path) -> None:
             diamond.predict(tmp_path / "run", array)
 
 
+@pytest.mark.slow
 def test_rows_get_the_scales_and_categories_of_the_training(tmp_path) -> None:
     draw = np.random.default_rng(0)
     rows = [

@@ -108,6 +108,7 @@ def test_only_draws_that_nothing_has_used_are_put_back(start, tmp_path, fails):
     assert [*map(count_drawn, ledgers)] == [12 + fails] * 2
 
 
+@pytest.mark.fast_cases("100")
 @pytest.mark.parametrize("steps", [100, 4000])
 def test_a_run_that_follows_the_advice_survives_the_worst_crash(start, tmp_path, steps):
     notes = []

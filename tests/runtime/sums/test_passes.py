@@ -65,6 +65,7 @@ def assert_pooled(run_dir, rows=ROWS):
     np.testing.assert_allclose(read_coefficients(run_dir), fit_pooled(rows), 0, 1e-9)
 
 
+@pytest.mark.fast_cases("1", "3")
 @pytest.mark.parametrize("sites", [1, 2, 3, 4, 8])
 def test_any_number_of_sites_gives_the_pooled_model(tmp_path, sites):
     write_sites(tmp_path, ROWS, sites)
@@ -103,6 +104,7 @@ def test_a_streamed_table_is_scaled_and_held_out_like_one_in_memory(tmp_path, re
     assert result.metrics["accuracy"] > 0.6
 
 
+@pytest.mark.fast_cases("separated")
 @pytest.mark.parametrize("misleads", ["no", "constant", "separated"])
 def test_a_sample_only_supplies_the_start(tmp_path, streamed, monkeypatch, misleads):
     rows = make_rows(4000).take(np.random.default_rng(1).permutation(4000))
@@ -245,6 +247,7 @@ def test_policies_apply(tmp_path, policy, cls, error):
         train(tmp_path, write_scheme(more=f"policy {{ {policy} }}"))
 
 
+@pytest.mark.fast_cases("dose-0.0")
 @pytest.mark.parametrize(
     ("name", "usual", "odd", "error"),
     [

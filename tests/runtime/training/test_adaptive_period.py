@@ -161,6 +161,7 @@ def restore(result):
     return reader.restore(result.steps, result.program.abstract_state)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*D063")
 def test_a_run_resumed_within_a_window_is_the_same_and_logs_what_it_sent(
     tmp_path, monkeypatch

@@ -55,6 +55,7 @@ def root(tmp_path_factory):
     return root
 
 
+@pytest.mark.fast_cases("zero")
 @pytest.mark.parametrize("strategy", ["zero", "pipeline"])
 def test_the_mask_of_adapters_freezes_what_tracing_the_optimizer_finds(strategy):
     scheme = make_scheme(STRATEGIES[strategy], pretrained=None, clip=1.0)

@@ -84,6 +84,7 @@ def test_what_training_does_not_change_comes_back(root, tmp_path) -> None:
     assert names == FILES.keys() | others
 
 
+@pytest.mark.slow
 def test_a_model_from_scratch_has_no_tokens_of_others(root, tmp_path) -> None:
     diamond.export(root / "scratch", tmp_path)
     config = read(tmp_path, "config.json")
