@@ -31,7 +31,7 @@ def vectorize_update(optimize: Optimize) -> Optimize:
         leaves, treedef = jax.tree.flatten(results)
         originals = jax.tree.leaves((params, state))
         pairs = zip(leaves, originals, strict=True)
-        return treedef.unflatten(_restore_shape(new, old) for new, old in pairs)
+        return jax.tree.unflatten(treedef, [_restore_shape(*pair) for pair in pairs])
 
     return optimize_merged
 
