@@ -164,6 +164,9 @@ class CompressedReduceScatter(NamedTuple):
         local_shards, _ = average_local_chunk(
             payload, counts, self.codec, self.wire, rows.dtype
         )
+        # Without the barrier, XLA would compile the decoding anew for each use of each
+        # tensor, as by the optimizer's moments and the gradient's norm.
+        local_shards = jax.lax.optimization_barrier(local_shards)
         return unpack(local_shards, bucket.layout, list(bucket.indices)), residual
 
     def equations(self) -> Iterator[str]:
