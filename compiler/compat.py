@@ -371,6 +371,16 @@ def is_traced_for_cpu() -> bool:
     return (jax.default_backend() if device is None else device.device_kind) == "cpu"
 
 
+def is_traced_for_one_cpu() -> bool:
+    """Returns whether a CPU device computes the traced code by itself.
+
+    Where XLA partitions a program instead, it might move a reshaped array between
+    devices.
+    """
+    is_alone = jax.sharding.get_abstract_mesh().size <= 1
+    return is_traced_for_cpu() and (is_alone or get_manual_device_kind() is not None)
+
+
 @contextlib.contextmanager
 def promise_manual_devices(kind: str | None) -> Iterator[None]:
     """Declares that what is traced here without a mesh will run in a `shard_map`.
@@ -508,7 +518,8 @@ def needs_fp32_products(platform: str, precision: str) -> bool:
         platform: That of the devices which compute.
         precision: The scheme's. Under `"bf16"`, the user has asked for speed.
     """
-    is_unset = jax.config.values["jax_default_matmul_precision"] is None
+    # This runs at every step, and `jax.config.values` would copy all of JAX's options.
+    is_unset = jax.default_matmul_precision.value is None
     return is_unset and platform != "cpu" and precision != "bf16"
 
 

@@ -24,6 +24,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diamond.compiler.compat import is_traced_for_one_cpu
 from diamond.compiler.exchange.contract import ShardingAxis
 from diamond.compiler.exchange.payloads.sharded_sums import (
     find_sharding_axes,
@@ -39,6 +40,10 @@ from diamond.dsl.vocabulary import ParameterServer
 
 # Suffix of the named scope that identifies the clipping collectives in compiled HLO.
 CLIP_SCOPE = "clip"
+
+# For a CPU, XLA takes some 30 ms to compile each sum. Leaves of up to this many values
+# are therefore joined and summed at once, which costs a step only microseconds.
+_MAX_JOINED_SIZE = 2**15
 
 
 @dataclass
@@ -95,8 +100,10 @@ def with_clipping(
         if needs_gradient is not None:
             pairs = zip(leaves, needs_gradient, strict=True)
             leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
-        squares = [jnp.sum(square(leaf)) for leaf in leaves]
+        terms = [square(leaf) for leaf in leaves]
+        squares = None
         if max_norm is not None or skip_spikes is not None:
+            squares = [jnp.sum(x) for x in terms]
             norm = compute_global_norm(squares, sharding_axes)
         if max_norm is not None:
             is_within_limit = norm < max_norm
@@ -106,7 +113,9 @@ def with_clipping(
             gradients = jax.tree.unflatten(treedef, leaves)
         updates, new_state = optimizer.update(gradients, state, params)
         if notes.measures_norm:
-            notes.metrics[SQUARED_NORM] = _weigh_own_part(squares, sharding_axes)
+            notes.metrics[SQUARED_NORM] = _weigh_own_part(
+                squares or terms, sharding_axes
+            )
         if skip_spikes is None or notes.history is None:
             return updates, new_state
         is_spike, notes.history = detect_spike(norm, notes.history, skip_spikes)
@@ -135,14 +144,23 @@ def compute_global_norm(
 
 
 def _weigh_own_part(
-    squares: Sequence[jax.Array], sharding_axes: Sequence[ShardingAxis]
+    terms: Sequence[jax.Array], sharding_axes: Sequence[ShardingAxis]
 ) -> jax.Array:
-    """Returns a number whose mean over a replica's devices is the squared norm."""
-    total = jnp.zeros(())
-    for index, square in enumerate(squares):
+    """Returns a number whose mean over a replica's devices is the squared norm.
+
+    `terms` has the squares of each leaf, which may have been summed already.
+    """
+    total, small = jnp.zeros(()), []
+    for index, x in enumerate(terms):
         # A mean over n shards is their sum divided by n, which this factor undoes.
         sizes = (axis.wire.size for axis in sharding_axes if index in axis.leaf_indices)
-        total += math.prod(sizes) * square
+        if 1 < x.size <= _MAX_JOINED_SIZE and is_traced_for_one_cpu():
+            small.append(math.prod(sizes) * x.ravel())
+        else:
+            total += math.prod(sizes) * jnp.sum(x)
+    if small:
+        # Without the barrier, XLA would split this into a sum for each leaf again.
+        total += jnp.sum(jax.lax.optimization_barrier(jnp.concatenate(small)))
     return total
 
 

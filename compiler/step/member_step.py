@@ -18,7 +18,7 @@ from functools import partial
 import jax
 import optax
 
-from diamond.compiler.compat import get_manual_device_kind, is_traced_for_cpu
+from diamond.compiler.compat import is_traced_for_one_cpu
 from diamond.compiler.convolutions.updates import Optimize, vectorize_update
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
@@ -266,10 +266,7 @@ def _run_optimizer(
 
     params = _select_optimized(owned, gradient_exchanges)
     optimize: Optimize = partial(model.rows.optimize, task.optimizer)
-    # Where XLA partitions the arrays, it might move a reshaped one between devices.
-    is_alone = jax.sharding.get_abstract_mesh().size <= 1
-    is_local = is_alone or get_manual_device_kind() is not None
-    if task.optimizer_traits.is_elementwise and is_local and is_traced_for_cpu():
+    if task.optimizer_traits.is_elementwise and is_traced_for_one_cpu():
         optimize = vectorize_update(optimize)
     params, opt_state = optimize(gradients, state.optimizer, params)
     leaves = jax.tree.leaves(params)
