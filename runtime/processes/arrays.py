@@ -47,7 +47,9 @@ def average_local_shards(array: Any) -> float:
         >>> average_local_shards(jax.numpy.array([1.0, 2.0]))
         1.5
     """
-    if _is_distributed(array):
+    # Even within one process, reading the shards is three times as fast as having JAX
+    # assemble the array, and this happens for every output of every step.
+    if isinstance(array, jax.Array) and not array.is_fully_replicated:
         shards = [np.asarray(shard.data).ravel() for shard in array.addressable_shards]
         array = np.concatenate(shards)
     return float(np.mean(np.asarray(array), dtype=np.float64))
