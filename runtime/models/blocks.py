@@ -17,6 +17,7 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
+from diamond.compiler.compat import unwrap_jaxpr
 from diamond.compiler.parallelism.layers.block_loop import (
     get_loop_settings,
     is_looped,
@@ -84,9 +85,43 @@ def _call_copy(call: BlockCall, graph: Any, arrays: dict[Path, Any], x: Tree) ->
     block = nnx.merge(graph, unflatten_mapping(arrays))
     y = call(block, x)
     changed, params, after = _split_block(block)
-    if changed != graph or any(a is not arrays[path] for path, a in params.items()):
+    replaced = [path for path, a in params.items() if a is not arrays.get(path)]
+    if changed != graph or not _keeps_values(call, graph, arrays, x, replaced):
         raise NoLoopError("a block sets an attribute or a parameter when it is called")
     return y, {path: a for path, a in after.items() if a is not arrays[path]}
+
+
+def _keeps_values(
+    call: BlockCall, graph: Any, arrays: dict[Path, Any], x: Tree, paths: list[Path]
+) -> bool:
+    """Returns whether a call leaves the parameters at `paths` with their values.
+
+    `nnx.jit` replaces every parameter by an output of the jitted function, even if it
+    has not changed. A trace of the call shows whether that output is just the input.
+    """
+
+    def read_after_call(values: list[Any]) -> list[Any]:
+        own = arrays | dict(zip(paths, values, strict=True))
+        call(block := nnx.merge(graph, unflatten_mapping(own)), x)
+        _, params, _ = _split_block(block)
+        return [params[path] for path in paths]
+
+    if not paths:
+        return True
+    jaxpr = jax.make_jaxpr(read_after_call)([arrays[path] for path in paths]).jaxpr
+    return _find_forwarded(jaxpr) == list(range(len(paths)))
+
+
+def _find_forwarded(jaxpr: Any) -> list[int | None]:
+    """Returns, for each output, the input that it is unchanged, or else None."""
+    sources = {id(var): index for index, var in enumerate(jaxpr.invars)}
+    for equation in jaxpr.eqns:
+        if equation.primitive.name == "jit":
+            inner = _find_forwarded(unwrap_jaxpr(equation.params["jaxpr"]))
+            for output, index in zip(equation.outvars, inner, strict=True):
+                if index is not None and id(equation.invars[index]) in sources:
+                    sources[id(output)] = sources[id(equation.invars[index])]
+    return [sources.get(id(var)) for var in jaxpr.outvars]
 
 
 def _split_block(block: Any) -> tuple[Any, dict[Path, Any], dict[Path, Any]]:

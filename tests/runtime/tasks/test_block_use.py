@@ -378,8 +378,13 @@ class Clamping(Block):
         return super().__call__(x, *args, **kwargs)
 
 
-def test_a_block_that_sets_its_parameter_is_not_recomputed():
-    parts = {"model": partial(Deep, block=Clamping)}
+class JittedClamping(Clamping):
+    __call__ = nnx.jit(Clamping.__call__)
+
+
+@pytest.mark.parametrize("block", [Clamping, JittedClamping])
+def test_a_block_that_sets_its_parameter_is_not_recomputed(block):
+    parts = {"model": partial(Deep, block=block)}
     with pytest.raises(ValueError, match="or a parameter"):
         own.make_own_task(scheme_of(parts, remat="block"), **parts)
 
