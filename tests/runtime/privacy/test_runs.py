@@ -81,7 +81,7 @@ def test_predictions_are_scaled_by_the_limits_too(call):
     assert call("predict runs/a new.csv --to out.csv")[0] == 0
     with Path("out.csv").open() as file:
         found = [float(row["yes"]) for row in csv.DictReader(file)]
-    inputs = np.float32([[-1, 1, 1, 0, 0], [2, 0, 0, 1, 0]])
+    inputs = np.float32([[-1, 1, 1, 0, 0, 0], [2, 0, 0, 1, 0, 0]])
     logits = np.asarray(model(inputs))
     assert found == pytest.approx(1 / (1 + np.exp(logits[:, 0] - logits[:, 1])), 1e-4)
 
