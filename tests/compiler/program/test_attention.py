@@ -92,7 +92,7 @@ def test_the_target_decides_the_attention(device, rest, method, advice):
 @pytest.mark.parametrize(
     ("precision", "expected"),
     [
-        ("bf16", "cuDNN's fused kernel\n  without the GPU"),
+        ("bf16", "cuDNN's fused kernel\n  no figure has cuDNN's workspace"),
         ("fp32", "in blocks\n    not fused, since the fused kernel needs `precision"),
     ],
     ids=["bf16", "fp32"],
