@@ -100,10 +100,9 @@ def with_clipping(
         if needs_gradient is not None:
             pairs = zip(leaves, needs_gradient, strict=True)
             leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
-        terms = [square(leaf) for leaf in leaves]
-        squares = None
+        squares = [square(leaf) for leaf in leaves]
         if max_norm is not None or skip_spikes is not None:
-            squares = [jnp.sum(x) for x in terms]
+            squares = [jnp.sum(x) for x in squares]
             norm = compute_global_norm(squares, sharding_axes)
         if max_norm is not None:
             is_within_limit = norm < max_norm
@@ -113,9 +112,7 @@ def with_clipping(
             gradients = jax.tree.unflatten(treedef, leaves)
         updates, new_state = optimizer.update(gradients, state, params)
         if notes.measures_norm:
-            notes.metrics[SQUARED_NORM] = _weigh_own_part(
-                squares or terms, sharding_axes
-            )
+            notes.metrics[SQUARED_NORM] = _weigh_own_part(squares, sharding_axes)
         if skip_spikes is None or notes.history is None:
             return updates, new_state
         is_spike, notes.history = detect_spike(norm, notes.history, skip_spikes)
@@ -144,14 +141,14 @@ def compute_global_norm(
 
 
 def _weigh_own_part(
-    terms: Sequence[jax.Array], sharding_axes: Sequence[ShardingAxis]
+    squares: Sequence[jax.Array], sharding_axes: Sequence[ShardingAxis]
 ) -> jax.Array:
     """Returns a number whose mean over a replica's devices is the squared norm.
 
-    `terms` has the squares of each leaf, which may have been summed already.
+    `squares` has an array for each leaf, which may have been summed already.
     """
     total, small = jnp.zeros(()), []
-    for index, x in enumerate(terms):
+    for index, x in enumerate(squares):
         # A mean over n shards is their sum divided by n, which this factor undoes.
         sizes = (axis.wire.size for axis in sharding_axes if index in axis.leaf_indices)
         if 1 < x.size <= _MAX_JOINED_SIZE and is_traced_for_one_cpu():

@@ -89,13 +89,13 @@ class StageEstimate(NamedTuple):
             "gradients": self.sums,
             "parameters": state - frozen * count_value_bytes(plan),
         }
-        extra = max(self.temporaries.values())
+        extra = largest = max(self.temporaries.values())
         for exchange in far if outer.size > 1 else ():
             # The gradients' sums are kept until the other replicas have answered. So is
             # the old state under a delayed exchange, since the next steps go on from
             # it. With a delay, the copy therefore also lies beside those steps' passes.
             if exchange.delay:
-                beside = max(self.temporaries.values())
+                beside = largest
             elif exchange.subject == "gradients":
                 beside = self.temporaries["update"]
             else:
