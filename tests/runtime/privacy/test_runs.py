@@ -2,6 +2,7 @@
 
 import csv
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -75,15 +76,20 @@ def test_two_processes_each_draw_their_own_part(tmp_path, partition):
 
 def test_predictions_are_scaled_by_the_limits_too(call):
     assert call("new a --template private")[0] == 0
-    scheme, _ = load_text(Path("a/a.diamond").read_text().replace("= 400", "= 10"))
+    scheme, _ = load_text(Path("a/a.diamond").read_text())
+    scheme = replace(scheme, train=replace(scheme.train, steps=10))
     model = diamond.run(scheme, "runs/a", "a").load_model()
-    Path("new.csv").write_text("age,pressure,ward\n18,220,heart\n141,145,lung\n")
+    rows = "18,220,heart\n59,70,surgery\n141,145,lung\n"
+    Path("new.csv").write_text(f"age,pressure,ward\n{rows}")
     assert call("predict runs/a new.csv --to out.csv")[0] == 0
     with Path("out.csv").open() as file:
-        found = [float(row["yes"]) for row in csv.DictReader(file)]
-    inputs = np.float32([[-1, 1, 1, 0, 0, 0], [2, 0, 0, 1, 0, 0]])
-    logits = np.asarray(model(inputs))
-    assert found == pytest.approx(1 / (1 + np.exp(logits[:, 0] - logits[:, 1])), 1e-4)
+        odds = [float(row["yes"]) / float(row["no"]) for row in csv.DictReader(file)]
+    # An age beyond the limit of 100 counts as 100. The wards are heart, lung, other and
+    # surgery.
+    inputs = [[-1, 1, 1, 0, 0, 0], [0, -1, 0, 0, 0, 1], [1, 0, 0, 1, 0, 0]]
+    logits = np.asarray(model(np.float32(inputs)))
+    # The odds are compared, since a probability near 1 would hide a wrong input.
+    np.testing.assert_allclose(np.log(odds), logits[:, 1] - logits[:, 0], atol=1e-4)
 
 
 def test_an_imported_model_trains(call):
