@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from diamond.compiler.cost.goodput import estimate_goodput, has_members
-from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.machine import BUS_BANDWIDTH, Engine, Machine
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Price, Scheme
@@ -58,6 +58,18 @@ def estimate_runs(
             runs += price_tariffs(
                 scheme, engine, step, interrupted, steps, plan.num_devices
             )
+    return runs
+
+
+def select_runs(
+    runs: list[RunCost], plan: Plan, machine: Machine, engine: Engine | None
+) -> list[RunCost]:
+    """Returns the runs on `engine`, or without one those that may be recommended."""
+    runs = [run for run in runs if engine in (None, run.engine)]
+    # CPU devices on a bus share one process, whereas each actor needs its own.
+    bandwidth = plan.axes[0].bandwidth if plan.axes else None
+    if machine.platform == "cpu" and (bandwidth or 0) >= BUS_BANDWIDTH:
+        return [run for run in runs if run.engine == "mesh"] or runs
     return runs
 
 

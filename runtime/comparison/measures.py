@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from diamond.compiler.cost.machine import Engine, Machine
-from diamond.compiler.cost.money import estimate_money, estimate_runs
+from diamond.compiler.cost.money import estimate_money, estimate_runs, select_runs
 from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
@@ -113,7 +113,7 @@ def choose_engine(
         InvalidSchemeError: If `engine` cannot run the scheme.
     """
     runs = estimate_runs(scheme, plan, machine, plan.steps)
-    runs = [run for run in runs if engine in (None, run.engine)]
+    runs = select_runs(runs, plan, machine, engine)
     if not runs:
         raise refuse_engine(scheme, engine)
     return min(runs, key=lambda run: run.seconds).engine

@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.compiler.cost.machine import BUS_BANDWIDTH, Engine, Machine
+from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.cost.money import RunCost, estimate_runs
+from diamond.compiler.cost.money import RunCost, estimate_runs, select_runs
 from diamond.compiler.islands.stages.estimates import StageEstimate
 from diamond.compiler.islands.stages.timing import (
     estimate_pipeline_time,
@@ -167,11 +167,7 @@ class Pricer:
             runs = price_stage_runs(hosted, step, plan.steps)
         else:
             runs = estimate_runs(candidate.scheme, plan, self.machine, plan.steps)
-        runs = [run for run in runs if self._engine in (None, run.engine)]
-        # CPU devices on a bus share one process, whereas each actor needs its own.
-        bandwidth = plan.axes[0].bandwidth if plan.axes else None
-        if self.machine.platform == "cpu" and (bandwidth or 0) >= BUS_BANDWIDTH:
-            runs = [run for run in runs if run.engine == "mesh"] or runs
+        runs = select_runs(runs, plan, self.machine, self._engine)
         return candidate._replace(penalty=penalty, runs=runs)
 
     def count_coding(self, candidate: Candidate) -> Candidate:

@@ -12,6 +12,7 @@ from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.comparison.measures import choose_engine
 from diamond.runtime.planning import decisions
 from diamond.runtime.planning.candidates import Pricer, Rejection
 from diamond.runtime.planning.goals import Goal
@@ -56,11 +57,15 @@ def test_cpu_devices_that_share_a_process_are_no_actors():
     cpu = replace(A100, platform="cpu")
     for link, engines in (("10", {"mesh", "actors"}), ("100", {"mesh"})):
         text = MLP[: MLP.index("hardware")] + (
-            f"hardware {{ link chip = {link} Gbit/s, 5 us }}\nmesh {{ chip = 2 }}\n"
+            f"hardware {{ link chip = {link} Gbit/s, 5 us }}\nmesh {{ chip = 8 }}\n"
             "replicas over chip { }"
         )
         candidate = Pricer(Source("a", text), (), Path(), cpu).price({})
         assert {run.engine for run in candidate.runs} == engines
+    # `compare` takes the planner's engine, unless the user names one.
+    arguments = candidate.scheme, candidate.plan, cpu
+    assert choose_engine(*arguments) == "mesh"
+    assert choose_engine(*arguments, "actors") == "actors"
 
 
 def test_a_chosen_delay_is_at_most_its_period():
