@@ -105,30 +105,33 @@ def find_origin(checkpoint: Path) -> RunDirectory:
     return origin
 
 
-def copy_checkpoint(
-    checkpoint: Path, wanted: list[Any] | None, run: RunDirectory
-) -> None:
-    """Gives a site's new run directory the checkpoint from which the branch starts.
+def check_origin(checkpoint: Path, wanted: list[Any] | None) -> None:
+    """Raises `SetupError` unless a site and the coordinator start from one checkpoint.
 
     Args:
         checkpoint: The one that the site's user has named.
         wanted: `[step, history]` of the one that the coordinator starts from, if any.
-        run: The site's run directory.
-
-    Raises:
-        SetupError: If the two differ, or the files cannot be copied.
     """
     if wanted is None:
         raise SetupError(
             "the coordinator's run is no branch: omit --branch-from, or have it served "
             "with that option in a new directory"
         )
-    origin, saved = find_origin(checkpoint), manifest.read_manifest(checkpoint)
+    saved = manifest.read_manifest(checkpoint)
     if [saved.step, saved.meta.get(HISTORY)] != wanted:
         raise SetupError(
             f"the coordinator branches from another checkpoint than {checkpoint}: name "
             f"that of the same run and step. {_WITHOUT_IT}"
         )
+
+
+def copy_checkpoint(checkpoint: Path, run: RunDirectory) -> None:
+    """Gives a site's new run directory the checkpoint from which the branch starts.
+
+    Raises:
+        SetupError: If the checkpoint is gone, or its files cannot be copied.
+    """
+    origin, saved = find_origin(checkpoint), manifest.read_manifest(checkpoint)
     with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
         # The checksums are those of the data that the origin read last, which may have
         # changed since this checkpoint.

@@ -66,6 +66,7 @@ class ModelStore:
 
         With `may_have_other_data`, the coordinator has recorded that this site's files
         have changed, so a checkpoint that was trained on the former files is accepted.
+        So is a model that the site has only received, whatever files it had then.
         """
         store = self._store
         store.latest_step = self.checkpoints.recover(self._study.init)
@@ -76,7 +77,12 @@ class ModelStore:
             fields = saved.get("fields", {})
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
             updated |= store.fingerprint.digests
-            if is_newer := may_have_other_data and updated != fields:
+            # Only a checkpoint that the site has trained itself has a history.
+            has_trained = any(history for _, history in self.list_histories())
+            if (
+                is_newer := (may_have_other_data or not has_trained)
+                and updated != fields
+            ):
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
             if updated != fields and has_private_files(self._study.session.scheme):

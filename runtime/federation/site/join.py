@@ -196,6 +196,7 @@ class _Site:
         if state.file.accepted and state.file.run != offer.run:
             raise SetupError(f"{state.run.path} has another run; {WAY_OUT}")
         protocol.check_plugins(offer.plugins, state.options.plugins)
+        state.follow_origin(offer.origin)
         has_changed = state.dialog.read_offer(offer)
         state.tokenizer = offer.tokenizer
         farewell.check_tokenizer(study, state.tokenizer)
@@ -206,7 +207,7 @@ class _Site:
         if state.file.accepted != state.dialog.digest:
             state.file.result = None
         state.file.run = offer.run
-        state.num_restarts, state.origin = offer.restarts, offer.origin
+        state.num_restarts = offer.restarts
         if state.num_restarts != state.file.num_restarts:
             self._training = state.file.result = None
 

@@ -13,7 +13,12 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.federation.branches import copy_checkpoint, find_origin
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.branches import (
+    check_origin,
+    copy_checkpoint,
+    find_origin,
+)
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
     Identity,
@@ -71,7 +76,6 @@ class SiteState:
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
         num_restarts: How often the coordinator has started the run anew.
-        origin: `[step, history]` of the checkpoint that the run branches from, if any.
         log: The site's metrics, once `open_log` has been called.
     """
 
@@ -101,18 +105,42 @@ class SiteState:
         )
         self.tokenizer: str | None = None
         self.num_restarts = 0
-        self.origin: Any = None
-        if options.branch_from and not run.list_saved_steps():
-            # The coordinator recognizes the site's data by a hash, into which the site
-            # mixes a secret `salt`. With another salt than in the run that this one
-            # branches from, the same data would seem to have changed. The salt is saved
-            # before the checkpoint is looked for, since a site that lacks it is advised
-            # to join again without naming that run.
-            origin_dir, _ = split_checkpoint(options.branch_from)
-            if (former := read_site_file(origin_dir)).run:
-                self.file.salt = former.salt
-                self.file.write(run.path)
-            find_origin(options.branch_from)
+        if checkpoint := self._find_pending_branch():
+            try:
+                find_origin(checkpoint)
+            except SetupError:
+                # The error advises to join again without naming that run, whose salt
+                # the site needs all the same.
+                self._take_salt(checkpoint)
+                raise
+
+    def _find_pending_branch(self) -> Path | None:
+        """Returns the checkpoint to branch from, unless the site has its own by now."""
+        return None if self.run.list_saved_steps() else self.options.branch_from
+
+    def _take_salt(self, checkpoint: Path) -> None:
+        """Gives the site the salt of the run that has `checkpoint`.
+
+        The coordinator recognizes the site's data by a hash, into which the site mixes
+        a secret salt. With another salt than in the run that this one branches from,
+        the same data would seem to have changed.
+        """
+        origin_dir, _ = split_checkpoint(checkpoint)
+        if (former := read_site_file(origin_dir)).run:
+            self.file.salt = former.salt
+            self.file.write(self.run.path)
+
+    def follow_origin(self, origin: list[Any] | None) -> None:
+        """Checks `--branch-from` against the checkpoint that the coordinator has named.
+
+        This happens before the site describes its data, so a mistake changes nothing
+        at the coordinator. `origin` is `[step, history]`, or None if the run is no
+        branch.
+        """
+        if checkpoint := self._find_pending_branch():
+            if origin is not None:
+                self._take_salt(checkpoint)
+            check_origin(checkpoint, origin)
 
     def agree(self, scheme: Scheme, preview: AnyPreview, scan: Any) -> None:
         """Obtains the consent to the study, and notes it in the site's file."""
@@ -129,8 +157,8 @@ class SiteState:
             discard()
             self.file.num_restarts = self.num_restarts
             self.file.write(self.run.path)
-        if (checkpoint := self.options.branch_from) and not self.run.list_saved_steps():
-            copy_checkpoint(checkpoint, self.origin, self.run)
+        elif checkpoint := self._find_pending_branch():
+            copy_checkpoint(checkpoint, self.run)
             self.progress.note(f"branching from {checkpoint}")
 
     def open_log(self, scheme: Scheme, num_steps: int) -> int:

@@ -184,6 +184,54 @@ def test_a_site_that_lacks_the_step_omits_the_option_as_advised(tmp_path, monkey
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:D153")
+def test_the_option_harms_no_run_that_is_no_branch(tmp_path, monkeypatch):
+    study, starts = open_branch(tmp_path, monkeypatch)
+
+    def join_by_mistake():
+        with monkeypatch.context() as patch, pytest.raises(KilledError):
+            site = "diamond.runtime.federation.site.join"
+            patch.setattr(f"{site}.warm_up_island", lambda *_: kill())
+            other = study.start(partial(study.join_until_done, 1))
+            study.join(0)
+        with pytest.raises(SetupError, match="run is no branch"):
+            study.join(0, branch_from=starts[0])
+        study.join(0)
+        other.result(PATIENCE)
+
+    future = study.start(join_by_mistake)
+    study.serve()
+    future.result(PATIENCE)
+    record = read_record(study.run_dir)
+    assert (record.changes, record.num_restarts) == ([], 0)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
+def test_data_that_was_only_there_for_the_result_is_no_obstacle(tmp_path, monkeypatch):
+    write = partial(write_scheme, "consistency = local(every = 2)")
+    study = Consortium(tmp_path, write(steps=4), monkeypatch)
+    study.train()
+    # The site has lost its files, and fetches the model again while it has other data.
+    run = RunDirectory(study.site_dir(0))
+    for folder in run.checkpoints, run.blocks:
+        shutil.rmtree(folder)
+    file = tmp_path / "site0/site0.csv"
+    former = file.read_text()
+    file.write_text("\n".join(former.splitlines()[:-10]) + "\n")
+    record = read_record(study.run_dir)
+    record.served.remove(0)
+    record.write(study.run_dir)
+    study.coordinator.notes.clear()
+    [future] = study.start_sites(sites=[0])
+    study.serve()
+    assert future.result(PATIENCE).steps == 4
+    file.write_text(former)
+    study.text = write(steps=8)
+    assert study.train_again().steps == 8
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D153")
 def test_a_branch_from_before_a_change_takes_the_former_data(tmp_path, monkeypatch):
     write = partial(write_scheme, "consistency = local(every = 2)", train="archive = 4")
     study = Consortium(tmp_path, write(steps=4), monkeypatch)
