@@ -120,6 +120,7 @@ def test_a_size_that_the_supervisor_has_set_is_not_warned_of(called, monkeypatch
     assert "warning[D043]" in called("launch", *useless, *fewer)[2]
 
 
+@pytest.mark.fast_cases("True")
 @pytest.mark.parametrize(("is_launched", "code"), [(True, 75), (False, 2)])
 def test_a_port_that_is_taken_is_worth_another_start_of_launch(
     scheme, is_launched, code

@@ -94,7 +94,7 @@ def test_the_first_drawn_schemes(precision: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "chosen", [slice(5), pytest.param(slice(5, None), marks=pytest.mark.slow)], ids=str
+    "chosen", [slice(3), pytest.param(slice(3, None), marks=pytest.mark.slow)], ids=str
 )
 @each_precision
 def test_tensors_larger_than_a_block(precision: str, chosen: slice) -> None:

@@ -11,13 +11,16 @@ MAX_EXECUTABLES = 2500
 # Linux allows a process 65,530 mappings of memory; compiled code takes many of them.
 MAX_MAPPINGS = 15_000
 MAPPINGS = Path("/proc/self/maps")
+# Listing the mappings is slow, so they are counted once for so many new executables.
+COUNT_EVERY = 20
 
 
 def forget_if_many() -> None:
     """Clears JAX's caches if they hold too many executables."""
     if not xla_bridge.backends_are_initialized():
         return
-    if _are_many(len(jax.devices()[0].client.live_executables())):
+    num_executables = len(jax.devices()[0].client.live_executables())
+    if _are_many(num_executables - num_executables % COUNT_EVERY):
         jax.clear_caches()
         gc.collect()
 

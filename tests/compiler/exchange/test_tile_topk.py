@@ -36,7 +36,7 @@ def _make(term, shapes, dims=None):
     return make_compressor(term, ExchangeContext(wire, tensors))
 
 
-@pytest.mark.fast_cases("sparseloco", "demo", "muloco")
+@pytest.mark.fast_cases("sparseloco", "demo")
 @pytest.mark.parametrize(
     "term",
     [

@@ -118,6 +118,7 @@ def test_the_loop_trains_as_the_unrolled_blocks_do(name, monkeypatch):
         assert_trains_as_unrolled(scheme_of(name), monkeypatch)
 
 
+@pytest.mark.fast_cases("alone")
 @pytest.mark.parametrize("name", ["alone", "zero"])
 def test_offloaded_inputs_are_not_read_back_in_a_loop(name):
     looped, offloaded = (

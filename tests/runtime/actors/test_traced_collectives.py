@@ -17,6 +17,7 @@ def describe(batch):
     return [(c.kind, c.operand.dtype, c.operand.shape, c.pairs) for c in batch]
 
 
+@pytest.mark.fast_cases("compression", "centralization")
 @pytest.mark.parametrize(
     ("clauses", "inner", "group"),
     [

@@ -24,6 +24,7 @@ def test_an_interval_holds_the_true_mean_19_times_of_20(num_seeds):
     assert 0.935 < np.mean([mean.low < 1 < mean.high for mean in means]) < 0.965
 
 
+@pytest.mark.fast_cases("0.02-1", "0.1-6", "0.3-1")
 @pytest.mark.parametrize("num_others", [1, 6])
 @pytest.mark.parametrize("spread", [0.02, 0.1, 0.3])
 def test_equal_schemes_get_a_winner_less_than_once_in_20(spread, num_others):

@@ -295,7 +295,7 @@ CASES = [
 ]
 
 
-@pytest.mark.fast_cases("table-run_alone", "large_arrays-run_alone")
+@pytest.mark.fast_cases("large_arrays-run_alone")
 @pytest.mark.parametrize(("kind", "run"), CASES)
 def test_only_what_the_promise_names_differs(kind, run, tmp_path, monkeypatch):
     # Small files stand in for those that are read by blocks, with a row in each.

@@ -37,6 +37,7 @@ def test_the_interval_holds_the_median_of_the_exact_times(every):
     assert row["estimate"] == pytest.approx(find_median(days, died), 0.06)
 
 
+@pytest.mark.fast_cases("1-2000-5", "90", "365")
 @pytest.mark.parametrize("min_rows", [1, 5])
 @pytest.mark.parametrize(("every", "until"), [(1, 2000), (90, 2000), (365, 1100)])
 def test_the_ranges_hold_the_exact_medians(every, until, min_rows):

@@ -86,7 +86,7 @@ def slow(*values):
         ("jax", OLD_JAXLIB, "run s.diamond"),
         ("jax", OLD_JAXLIB, "check s.diamond --plugin mine.py"),
         ("jax", OLD_JAXLIB, "launch s.diamond --hosts 2"),
-        ("jax", OLD_JAXLIB, "launch s.diamond --hosts 2 --engine actors"),
+        slow("jax", OLD_JAXLIB, "launch s.diamond --hosts 2 --engine actors"),
         ("flax", MISSING_NAME, "explain s.diamond"),
         slow("flax", MISSING_NAME, "launch s.diamond --hosts 2"),
         slow("flax", MISSING_NAME, "launch mine.py --hosts 2"),

@@ -114,7 +114,7 @@ def _full(parameter: Parameter) -> Any:
     return _example(parameter) if parameter.default is None else parameter.default
 
 
-@pytest.mark.fast_cases("adam", "adamw", "adafactor", "lamb", "lion", "sgd")
+@pytest.mark.fast_cases("adam", "adamw", "lamb", "lion", "sgd")
 @pytest.mark.filterwarnings("ignore:Specifying a key")
 @pytest.mark.filterwarnings("ignore:`optimistic_adam` is deprecated")
 @pytest.mark.parametrize("row", OPTIMIZERS, ids=name_of)

@@ -24,6 +24,7 @@ def test_arguments_and_defaults_are_optax_s():
         assert ours[parameter.name].default == theirs[parameter.name].default
 
 
+@pytest.mark.fast_cases("weight_decay", "nesterov")
 @pytest.mark.parametrize(
     "arguments",
     [
