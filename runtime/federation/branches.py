@@ -92,7 +92,7 @@ def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
     )
 
 
-def find_origin(checkpoint: Path) -> RunDirectory:
+def _find_origin(checkpoint: Path) -> RunDirectory:
     """Returns the run of a site's checkpoint, or raises `SetupError` if it has none."""
     origin_dir, step = split_checkpoint(checkpoint)
     origin = RunDirectory(origin_dir)
@@ -117,6 +117,7 @@ def check_origin(checkpoint: Path, wanted: list[Any] | None) -> None:
             "the coordinator's run is no branch: omit --branch-from, or have it served "
             "with that option in a new directory"
         )
+    _find_origin(checkpoint)
     saved = manifest.read_manifest(checkpoint)
     if [saved.step, saved.meta.get(HISTORY)] != wanted:
         raise SetupError(
@@ -131,7 +132,7 @@ def copy_checkpoint(checkpoint: Path, run: RunDirectory) -> None:
     Raises:
         SetupError: If the checkpoint is gone, or its files cannot be copied.
     """
-    origin, saved = find_origin(checkpoint), manifest.read_manifest(checkpoint)
+    origin, saved = _find_origin(checkpoint), manifest.read_manifest(checkpoint)
     with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
         # The checksums are those of the data that the origin read last, which may have
         # changed since this checkpoint.

@@ -66,7 +66,8 @@ class ModelStore:
 
         With `may_have_other_data`, the coordinator has recorded that this site's files
         have changed, so a checkpoint that was trained on the former files is accepted.
-        So is a model that the site has only received, whatever files it had then.
+        Other files are also accepted if the site has trained none of its checkpoints,
+        and has only received the run's model.
         """
         store = self._store
         store.latest_step = self.checkpoints.recover(self._study.init)

@@ -14,11 +14,7 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.branches import (
-    check_origin,
-    copy_checkpoint,
-    find_origin,
-)
+from diamond.runtime.federation.branches import check_origin, copy_checkpoint
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
     Identity,
@@ -105,14 +101,6 @@ class SiteState:
         )
         self.tokenizer: str | None = None
         self.num_restarts = 0
-        if checkpoint := self._find_pending_branch():
-            try:
-                find_origin(checkpoint)
-            except SetupError:
-                # The error advises to join again without naming that run, whose salt
-                # the site needs all the same.
-                self._take_salt(checkpoint)
-                raise
 
     def _find_pending_branch(self) -> Path | None:
         """Returns the checkpoint to branch from, unless the site has its own by now."""
@@ -137,10 +125,18 @@ class SiteState:
         at the coordinator. `origin` is `[step, history]`, or None if the run is no
         branch.
         """
-        if checkpoint := self._find_pending_branch():
-            if origin is not None:
-                self._take_salt(checkpoint)
+        if not (checkpoint := self._find_pending_branch()):
+            return
+        try:
             check_origin(checkpoint, origin)
+        except SetupError:
+            # A site that lacks the step is advised to join the branch without naming
+            # the first run, but needs that run's salt all the same. A site that has
+            # agreed to the study may have described its data, and so keeps its salt.
+            if origin is not None and not self.file.accepted:
+                self._take_salt(checkpoint)
+            raise
+        self._take_salt(checkpoint)
 
     def agree(self, scheme: Scheme, preview: AnyPreview, scan: Any) -> None:
         """Obtains the consent to the study, and notes it in the site's file."""

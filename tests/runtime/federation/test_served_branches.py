@@ -14,6 +14,7 @@ from diamond.runtime.federation import branches
 from diamond.runtime.federation.expectations import EXPECT_READY, shorten_saved
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
@@ -168,10 +169,20 @@ def test_a_site_that_lacks_the_step_omits_the_option_as_advised(tmp_path, monkey
     study, starts = open_branch(tmp_path, monkeypatch)
     monkeypatch.setattr(coordinator, "STARTUP_GRACE_SECONDS", PATIENCE)
     (starts[1] / "MANIFEST.json").unlink()
+    open_log = SiteState.open_log
+
+    def kill_site_1(state, *arguments):
+        return kill() if state.identity.site == 1 else open_log(state, *arguments)
 
     def follow_advice():
         with pytest.raises(SetupError, match="can omit --branch-from"):
             study.join(1, branch_from=starts[1])
+        with monkeypatch.context() as patch, pytest.raises(KilledError):
+            patch.setattr(SiteState, "open_log", kill_site_1)
+            study.join(1)
+        # Once the site has described its data, another run's salt must not reach it.
+        with pytest.raises(SetupError, match="can omit --branch-from"):
+            study.join(1, branch_from=starts[0].with_name("step-00000008"))
         return study.join(1)
 
     joins = partial(study.join, 0, branch_from=starts[0]), follow_advice
@@ -193,8 +204,9 @@ def test_the_option_harms_no_run_that_is_no_branch(tmp_path, monkeypatch):
             patch.setattr(f"{site}.warm_up_island", lambda *_: kill())
             other = study.start(partial(study.join_until_done, 1))
             study.join(0)
-        with pytest.raises(SetupError, match="run is no branch"):
-            study.join(0, branch_from=starts[0])
+        for checkpoint in starts[0], starts[0].with_name("step-00000005"):
+            with pytest.raises(SetupError, match="run is no branch"):
+                study.join(0, branch_from=checkpoint)
         study.join(0)
         other.result(PATIENCE)
 
