@@ -64,7 +64,7 @@ def estimate_runs(
 def select_runs(
     runs: list[RunCost], plan: Plan, machine: Machine, engine: Engine | None
 ) -> list[RunCost]:
-    """Returns the runs on `engine`, or without one those that may be recommended."""
+    """Returns the runs on `engine`, or on all that suit the machine if it is None."""
     runs = [run for run in runs if engine in (None, run.engine)]
     # CPU devices on a bus share one process, whereas each actor needs its own.
     bandwidth = plan.axes[0].bandwidth if plan.axes else None

@@ -107,7 +107,7 @@ class Measures(NamedTuple):
 def choose_engine(
     scheme: Scheme, plan: Plan, machine: Machine, engine: Engine | None = None
 ) -> Engine:
-    """Returns `engine`, or without one the faster, which is what `plan` prices.
+    """Returns `engine`, or if that is None, the engine that `plan` would choose.
 
     Raises:
         InvalidSchemeError: If `engine` cannot run the scheme.

@@ -87,7 +87,7 @@ def _parse_target(
 @click.option(
     "--engine",
     type=click.Choice(["mesh", "actors"]),
-    help="Estimate times for this engine; by default for the faster one, like `plan`.",
+    help="Estimate times for this engine; by default for the choice of `plan`.",
 )
 @click.option(
     "--link",
