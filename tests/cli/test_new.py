@@ -158,7 +158,7 @@ def test_the_printed_commands_serve_the_private_template(call):
     assert status["evaluation"]["accuracy"] > 0.8
     page = Path("p/report.html").read_text()
     [code] = {*re.findall(r"sites with the code (\S+)", done.stderr)}
-    for words in (code, "Clinic2", "accuracy/noise", "protects one person"):
+    for words in (code, "Clinic2", "(noise SD 0.", "protects one person"):
         assert words in page
 
 
