@@ -247,7 +247,7 @@ def test_policies_apply(tmp_path, policy, cls, error):
         train(tmp_path, write_scheme(more=f"policy {{ {policy} }}"))
 
 
-@pytest.mark.slow
+@pytest.mark.fast_cases("dose-0.0")
 @pytest.mark.parametrize(
     ("name", "usual", "odd", "error"),
     [

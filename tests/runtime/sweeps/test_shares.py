@@ -56,7 +56,6 @@ def open_searches(out):
     return searches
 
 
-@pytest.mark.slow
 def test_schemes_take_turns_and_end_as_they_would_alone(tmp_path):
     # Every look at this clock takes a second, and the loop looks once a step.
     idle, keen = open_searches(tmp_path / "shared")
