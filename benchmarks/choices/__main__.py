@@ -10,9 +10,9 @@ Results are kept in `docs/planning.jsonl`, and what is there is not measured aga
 
 The tasks are a transformer with AdamW and one with Muon on two hosts, and a convnet on
 four. On thin links the choice meets the runner-up and six fixed rivals, which train to
-the loss of synchronous training on the reference engine. The fast links are the first
-20 drawn on which the planner, held to `synchronous`, chose no codec. It is right if
-none of `cast`, `int8` and `int4` reaches the loss sooner.
+the loss of synchronous training on the reference engine. On 20 fast links, the planner
+is held to `synchronous`, and chooses only the codec. It is right if no other of
+`none`, `cast`, `int8` and `int4` reaches the loss sooner.
 """
 
 import argparse

@@ -56,7 +56,7 @@ def format_tables(results: Journal) -> str:
         link = f"{format_si(situation.rate, 'bit/s')}, {situation.latency * 1e3:g} ms"
         names = map(_name, (situation.exchanges[0], rival))
         thin.append((situation.task, link, *names, f"{ratio:.2f}"))
-    fast = [("task", "links", "verdicts", "right", "ratio to the best codec")]
+    fast = [("task", "links", "verdicts", "right", "ratio to the best other codec")]
     outcomes = list_outcomes(results, "fast")
     for task in dict.fromkeys(x.situation.task for x in outcomes):
         own = [x for x in outcomes if x.situation.task == task]

@@ -110,25 +110,17 @@ def draw_thin_links(seed: int, count: int, machine: Machine) -> Iterator[Situati
 
 
 def draw_fast_links(seed: int, count: int, machine: Machine) -> Iterator[Situation]:
-    """Yields the first situations in which the planner leaves gradients as they are.
-
-    Raises:
-        ValueError: If it does so on hardly any link.
-    """
+    """Yields situations in which the rule is `synchronous`, and the codec is open."""
     draws, exchanges = random.Random(seed), [("synchronous", x) for x in CODECS]
     # A task is traced once. Another bandwidth changes only the prices.
     searches = {x: _plan(x, ("synchronous", "auto"), 1e9, 0.0, machine) for x in TASKS}
-    for _ in range(100 * count):
+    for _ in range(count):
         name, rate = draws.choice(list(TASKS)), _draw_rate(draws, 30e6, 10e9)
         search = searches[name]
         known = (x for x in search.list_candidates() if x.penalty is not None)
         priced = [search.pricer.price_at(x, "host", rate) for x in known]
-        if min(priced, key=lambda x: search.get_run(x).seconds).values[CODEC] == "none":
-            yield _describe(search, priced, name, rate, 0.0, exchanges)
-            count -= 1
-            if not count:
-                return
-    raise ValueError("the planner compresses on nearly all links")
+        choice = _get_exchange(min(priced, key=lambda x: search.get_run(x).seconds))
+        yield _describe(search, priced, name, rate, 0.0, [choice, *exchanges])
 
 
 def _draw_rate(draws: random.Random, low: float, high: float) -> float:
