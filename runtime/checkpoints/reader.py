@@ -130,6 +130,17 @@ class CheckpointReader:
         meta = manifest.read_manifest(self.path(step)).meta
         return {key: value for key, value in meta.items() if key != frozen.META_KEY}
 
+    def list_metadata(self, key: str) -> list[list[Any]]:
+        """Returns `[step, value]` for each step, where a missing value is None.
+
+        A step with a damaged manifest is left out, since it cannot be restored.
+        """
+        entries = []
+        for step in self.all_steps():
+            with contextlib.suppress(CorruptCheckpointError):
+                entries.append([step, self.metadata(step).get(key)])
+        return entries
+
     def matches(self, step: int, abstract: Any) -> bool:
         """Returns whether `step` has the arrays that `restore` would need."""
         return not find_mismatches(self._read_records(step, abstract), abstract)

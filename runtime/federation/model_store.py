@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.checkpoints import copies, identity
+from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
@@ -78,26 +79,26 @@ class ModelStore:
             fields = saved.get("fields", {})
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
             updated |= store.fingerprint.digests
-            # Only a checkpoint that the site has trained itself has a history.
-            has_trained = any(history for _, history in self.list_histories())
-            if (
-                is_newer := (may_have_other_data or not has_trained)
-                and updated != fields
-            ):
+            is_changed = updated != fields
+            is_accepted = is_changed and (may_have_other_data or self._is_untrained())
+            if is_accepted:
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
-            if updated != fields and has_private_files(self._study.session.scheme):
+            if is_changed and has_private_files(self._study.session.scheme):
                 way_out = "have the coordinator serve with more `steps` or --refit"
             identity.check_identity(saved, store.meta | {"way_out": way_out})
-            if is_newer:
+            if is_accepted:
                 self._forget_checksums()
         store.load_checksums()
         self.checkpoints.check_free_space(self._program.abstract_state)
 
+    def _is_untrained(self) -> bool:
+        # Only a checkpoint that the site has trained itself has a history.
+        return not any(history for _, history in self.list_histories())
+
     def list_histories(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint."""
-        steps = self.checkpoints.all_steps()
-        return [[step, self.checkpoints.metadata(step).get(HISTORY)] for step in steps]
+        return self.checkpoints.list_metadata(HISTORY)
 
     def restore(self, step: int) -> State:
         """Returns the state of a saved step."""
@@ -140,8 +141,11 @@ class ModelStore:
         return bool(self._read_meta(step).get("scheme") == self._store.meta["scheme"])
 
     def _read_meta(self, step: int) -> dict[str, Any]:
-        is_saved = step in self.checkpoints.all_steps()
-        return self.checkpoints.metadata(step) if is_saved else {}
+        """Returns a step's metadata, or none if the step is missing or damaged."""
+        try:
+            return self.checkpoints.metadata(step)
+        except CorruptCheckpointError:
+            return {}
 
     def has_model(self, step: int) -> bool:
         """Returns whether a step is saved, with the model of all sites."""

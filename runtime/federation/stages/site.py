@@ -153,9 +153,7 @@ class StageSite:
 
     def _list_saved(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint."""
-        checkpoints = self._store.checkpoints
-        steps = checkpoints.all_steps()
-        return [[step, checkpoints.metadata(step).get(HISTORY)] for step in steps]
+        return self._store.checkpoints.list_metadata(HISTORY)
 
     def _hand_in(self, link: Link, step: int, history: str | None) -> None:
         """Sends the parts of the stage that the coordinator asks for, each once."""

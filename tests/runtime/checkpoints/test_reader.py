@@ -163,6 +163,14 @@ def test_steps_that_are_all_damaged_are_told(store, reader):
     assert store.all_steps() == (10,)
 
 
+def test_a_damaged_manifest_hides_only_its_own_step(store, reader):
+    older = store.save(10, flat(1), {})
+    store.save(20, flat(2), {"history": "a"})
+    assert reader.list_metadata("history") == [[10, None], [20, "a"]]
+    (older / "MANIFEST.json").write_text("{}")
+    assert reader.list_metadata("history") == [[20, "a"]]
+
+
 def link(path, to):
     if to.is_dir():
         shutil.copytree(to, to.with_name("elsewhere"))

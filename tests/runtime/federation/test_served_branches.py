@@ -300,3 +300,16 @@ def test_a_kept_step_survives_a_kill_while_it_is_replaced(
     np.testing.assert_equal(store.read_model(4), model)
     store.write_model(4, model, 4)
     assert [x.name for x in killed.checkpoints.iterdir()] == ["step-00000004"]
+
+
+@pytest.mark.slow
+def test_a_site_trains_on_although_an_older_checkpoint_is_damaged(
+    tmp_path, monkeypatch
+):
+    text = write_scheme("", train="archive = 4", steps=8)
+    study = Consortium(tmp_path, text, monkeypatch)
+    study.train()
+    (study.site_dir(0) / STEP_4 / "MANIFEST.json").write_text("{}")
+    study.text = write_scheme("", train="archive = 4", steps=12)
+    study.train_again()
+    assert read_run(study.run_dir).step == 12
