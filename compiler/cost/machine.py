@@ -79,9 +79,14 @@ class Machine:
         return "gloo" if self.platform == "cpu" else "native"
 
 
+def is_bus(axis: MeshAxis) -> bool:
+    """Returns whether an axis declares a link so fast that it lies within a host."""
+    return (axis.bandwidth or 0) >= BUS_BANDWIDTH
+
+
 def crosses_hosts(axis: MeshAxis) -> bool:
     """Returns whether an axis declares a link that is a network, and no host's bus."""
-    return bool(axis.bandwidth and axis.bandwidth < BUS_BANDWIDTH)
+    return bool(axis.bandwidth) and not is_bus(axis)
 
 
 def uses_gloo(plan: Plan, machine: Machine, engine: Engine) -> bool:

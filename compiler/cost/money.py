@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from diamond.compiler.cost.goodput import estimate_goodput, has_members
-from diamond.compiler.cost.machine import BUS_BANDWIDTH, Engine, Machine
+from diamond.compiler.cost.machine import Engine, Machine, is_bus
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Price, Scheme
@@ -67,8 +67,7 @@ def select_runs(
     """Returns the runs on `engine`, or on all that suit the machine if it is None."""
     runs = [run for run in runs if engine in (None, run.engine)]
     # CPU devices on a bus share one process, whereas each actor needs its own.
-    bandwidth = plan.axes[0].bandwidth if plan.axes else None
-    if machine.platform == "cpu" and (bandwidth or 0) >= BUS_BANDWIDTH:
+    if machine.platform == "cpu" and plan.axes and is_bus(plan.axes[0]):
         return [run for run in runs if run.engine == "mesh"] or runs
     return runs
 
