@@ -3,8 +3,8 @@
     python -m benchmarks.prediction.host_time --hosts 2
 
 Each follows products of some milliseconds, which evict gloo and TCP from the caches, as
-a step does. The times are one host's processor time. They are also given in the units
-of `cost/collectives.py`, for which the start of a step is timed first.
+a step does. The times are processor time, as means over the hosts. They are also given
+in the units of `cost/collectives.py`, for which the start of a step is timed first.
 """
 
 import argparse
@@ -26,8 +26,9 @@ from benchmarks.prediction.collectives import KINDS, make_collective
 from diamond.compiler.plan import Message
 
 RATE, BURST_BYTES = "10gbit", "32768"
-# Values in the operand: one message that is all overhead, and one of 1 MiB.
-SIZES = (256, 2**18)
+# Values in the operand: one message that is all overhead, and one of 0.9 MiB. Up
+# to six hosts can split them evenly, and so can eight.
+SIZES = (240, 240_000)
 TURNS = 100
 
 
@@ -61,7 +62,9 @@ def _print_times(size: int, start: float) -> None:
     steps += [_prepare_step(make_collective(k, size), count) for k, count in cases]
     turns = np.array([list(map(_time_step, steps)) for _ in range(TURNS)])
     bare = np.median(turns[:, 0])
-    extra = dict(zip(cases, np.median(turns[:, 1:] - turns[:, :1], 0), strict=True))
+    # A host that arrives first spends more on waiting, so one alone would mislead.
+    added = peers.all_gather(np.median(turns[:, 1:] - turns[:, :1], 0).tolist())
+    extra = dict(zip(cases, np.mean(added, 0), strict=True))
     if peers.rank == 0:
         print(f"the products take {bare * 1e3:.1f} ms")
     for kind in KINDS if peers.rank == 0 else ():

@@ -6,27 +6,16 @@ from typing import NamedTuple
 from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine, uses_gloo
 from diamond.compiler.plan import MeshAxis, Message, Plan
-from diamond.compiler.plan.transports import (
-    FRAME_RATIO,
-    estimate_mean_seconds,
-    is_scattered_directly,
-)
+from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
 
 # gloo and TCP run on one thread of the host, as does the Python code that starts a
 # step. So their processor time is counted in multiples of `Machine.step_seconds`, here
-# called starts. `benchmarks/prediction/host_time.py` measured it for each kind of
-# collective, and for the bytes, on 2 and 4 hosts with `--unlimited`. A link that `tc`
-# shapes takes the processor over twice as long for each byte.
-# These are means over both numbers of hosts, although an all-to-all costs about five
-# times as much among four as between two.
-_STARTS = {
-    "all-reduce": 2.7,
-    "all-gather": 1.0,
-    "all-to-all": 1.6,
-    "reduce-scatter": 3.4,
-    "collective-permute": 0.6,
-}
-_BYTES_PER_START = 750_000
+# called starts. These figures are a line through what
+# `benchmarks/prediction/host_time.py --unlimited` measured on 2, 4 and 8 hosts, and are
+# within 0.7 starts of each point. gloo's own reduce-scatter takes longer, but is used
+# only on links so slow that this does not matter.
+_STARTS_PER_COLLECTIVE, _STARTS_PER_HOP = 0.5, 0.15
+_BYTES_PER_START = 900_000
 
 
 class HostTime(NamedTuple):
@@ -57,12 +46,8 @@ def estimate_host_time(
     for message, rate in rates if axis.size > 1 else ():
         num_bytes = message.wire_bytes(axis.size)
         copying = start * num_bytes / _BYTES_PER_START
-        kind = message.kind
-        if kind == "reduce-scatter" and is_scattered_directly(
-            message.operand_bytes, axis
-        ):
-            kind = "all-to-all"
-        seconds += rate * (start * _STARTS[kind] + copying)
+        starts = _STARTS_PER_COLLECTIVE + _STARTS_PER_HOP * message.hops(axis.size)
+        seconds += rate * (start * starts + copying)
         beside_link += rate * min(copying, 8 * num_bytes / axis.bandwidth)
     return HostTime(seconds, beside_link)
 

@@ -10,7 +10,7 @@ from diamond.compiler.cost.codecs import (
     estimate_zero_coding_seconds,
     find_codec_cost,
 )
-from diamond.compiler.cost.collectives import estimate_link_seconds
+from diamond.compiler.cost.collectives import estimate_host_time, estimate_link_seconds
 from diamond.compiler.cost.compute import estimate_compute_seconds
 from diamond.compiler.cost.machine import look_up_machine
 from diamond.compiler.cost.overlap import estimate_wait_seconds, is_overlapped
@@ -192,15 +192,28 @@ def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
 def test_twins_cost_the_host_a_copy_of_each_tensor_and_a_start(engine, copying):
     machine = replace(CPU, step_seconds=0.5)
     step = estimate_step_time(plan_of(words.Pipelined()), machine, engine)
-    gloo = 0.5 * (2.7 + 400 / 750_000) if engine == "mesh" else 0
+    gloo = 0.5 * (0.5 + 2 * 0.15 + 400 / 900_000) if engine == "mesh" else 0
     assert step.coding["host"] == approx(0.24 + copying + gloo)
 
 
-@pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (16e6, 0.00053)])
+@pytest.mark.parametrize("num_hosts", [2, 4, 8])
+def test_gloo_takes_longer_for_two_phases_than_for_one_all_reduce(num_hosts):
+    def estimate(size, *kinds):
+        axis = replace(HOST, size=size)
+        rates = [(Message(kind, "f32", 8), 1.0) for kind in kinds]
+        machine = replace(CPU, step_seconds=1.0)
+        return estimate_host_time(plan_of(axis=axis), axis, rates, machine, "mesh")[0]
+
+    summed = estimate(num_hosts, "all-reduce")
+    assert estimate(num_hosts, "all-to-all", "all-gather") > summed
+    assert estimate(2 * num_hosts, "all-reduce") > summed + 0.1 * num_hosts
+
+
+@pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (16e6, 0.00044)])
 def test_gloo_copies_its_bytes_while_the_link_transmits(bandwidth, added):
     plan = plan_of(axis=replace(HOST, bandwidth=bandwidth))
     step = estimate_step_time(plan, replace(CPU, step_seconds=1.0))
-    assert step.seconds == approx(2 + 0.24 + 2.7 + added, abs=2e-5)
+    assert step.seconds == approx(2 + 0.24 + 0.8 + added, abs=2e-5)
     assert estimate_step_time(plan, replace(GPU, step_seconds=1.0)).coding == approx(
         {"host": 0.24}
     )
