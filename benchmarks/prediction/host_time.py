@@ -62,7 +62,7 @@ def _print_times(size: int, start: float) -> None:
     steps += [_prepare_step(make_collective(k, size), count) for k, count in cases]
     turns = np.array([list(map(_time_step, steps)) for _ in range(TURNS)])
     bare = np.median(turns[:, 0])
-    # A host that arrives first spends more on waiting, so one alone would mislead.
+    # The mean over the hosts is less noisy than the time of one.
     added = peers.all_gather(np.median(turns[:, 1:] - turns[:, :1], 0).tolist())
     extra = dict(zip(cases, np.mean(added, 0), strict=True))
     if peers.rank == 0:

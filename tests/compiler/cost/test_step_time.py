@@ -206,7 +206,7 @@ def test_gloo_takes_longer_for_two_phases_than_for_one_all_reduce(num_hosts):
 
     summed = estimate(num_hosts, "all-reduce")
     assert estimate(num_hosts, "all-to-all", "all-gather") > summed
-    assert estimate(2 * num_hosts, "all-reduce") > summed + 0.1 * num_hosts
+    assert estimate(2 * num_hosts, "all-reduce") > 1.5 * summed
 
 
 @pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (16e6, 0.00044)])
