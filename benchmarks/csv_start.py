@@ -33,15 +33,15 @@ def write_table(path: Path, num_rows: int, *, is_quoted: bool) -> None:
     pyarrow.csv.write_csv(table, path, options)
 
 
-def open_anew(path: Path) -> None:
-    """Opens the file as the first run does, and reads a batch."""
-    shutil.rmtree(path.parent / CACHE_DIR, ignore_errors=True)
+def read_first_batch(path: Path) -> None:
+    """Opens the file as a run does, and reads a batch."""
     table = Table(path.name, "y", 1024, categories=("c",), scale="standard")
     open_data(table, ReadOptions(path.parent, loss=MeanSquaredError())).batch_at(0)
 
 
 def measure_seconds(action: Callable[[Path], object], path: Path) -> float:
-    """Returns the processor time of all threads."""
+    """Returns the processor time of all threads, beginning without a cache."""
+    shutil.rmtree(path.parent / CACHE_DIR, ignore_errors=True)
     start = time.process_time()
     action(path)
     return time.process_time() - start
@@ -58,7 +58,7 @@ def main() -> None:
         path = Path(folder, "table.csv")
         write_table(path, arguments.rows, is_quoted=arguments.quoted)
         ratio = compared(
-            lambda: measure_seconds(open_anew, path),
+            lambda: measure_seconds(read_first_batch, path),
             lambda: measure_seconds(pyarrow.csv.read_csv, path),
             pairs=arguments.pairs,
         )

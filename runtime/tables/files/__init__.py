@@ -7,6 +7,7 @@ Start with `open_table` in `reading.py`, which goes through these stages:
    programs, with the help of `foreign_process.py`.
 2. For a text file, `dialect.py` detects the separator and the header, `text.py` parses
    the rows, and `convert.py` caches a large file as Arrow, in `parts.py`.
+   `measurements.py` takes a shortcut for such a file's plain numbers.
 3. `names.py` gives the columns the names that the scheme uses.
 4. `forms.py` chooses how numbers and dates are written in each column.
 5. Whenever a block is read, `translation.py` converts a site's own codes and units, and

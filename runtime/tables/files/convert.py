@@ -11,10 +11,10 @@ boundaries and converted to Arrow once, in parallel:
 
 A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
 text is written, such as its encoding and separator. Parts are written atomically, so an
-interrupted conversion can be resumed.
+interrupted conversion can be resumed. A part whose name ends in `-measured` has some
+columns only as numbers (`measurements.py`).
 """
 
-import collections
 import contextlib
 import json
 import os
@@ -35,6 +35,7 @@ from diamond.runtime.failures import as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.tables.files import format_1
+from diamond.runtime.tables.files.cells import is_text
 from diamond.runtime.tables.files.dialect import (
     Dialect,
     Hints,
@@ -47,6 +48,7 @@ from diamond.runtime.tables.files.formats import (
     BlockReader,
     InMemoryReader,
 )
+from diamond.runtime.tables.files.measurements import find_measurements, parse_measured
 from diamond.runtime.tables.files.parts import PartReader, write_part
 from diamond.runtime.tables.files.text import (
     Parser,
@@ -61,6 +63,7 @@ MAX_UNCACHED_BYTES = 64 * 2**20
 # Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
 MAX_INDEX_BYTES = 64 * 2**20
+MEASURED = "-measured"
 
 
 def open_text(
@@ -105,7 +108,7 @@ def open_text(
                 parts = [parts_dir / Path(name).name for name in names]
                 return Dialect(*fields), [PartReader(part) for part in parts]
             dialect = _detect(path, parse, hints)
-            parts = _convert_parts(path, parse, dialect, parts_dir, log)
+            parts = _convert_parts(path, parse, dialect, hints, parts_dir, log)
             text = json.dumps([dialect, [part.name for part in parts]]).encode()
             files.write_atomic(parts_dir, index, text)
             return dialect, [PartReader(part) for part in parts]
@@ -121,17 +124,13 @@ def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
     return Dialect(encoding)
 
 
-def _is_intact(part: Path) -> bool:
-    """Returns whether a cached part exists and can be opened."""
-    try:
-        ArrowReader(part)
-    except (FileNotFoundError, pa.ArrowException):
-        return False
-    return True
-
-
 def _convert_parts(
-    path: Path, parse: Parser, dialect: Dialect, parts_dir: Path, log: LogFn
+    path: Path,
+    parse: Parser,
+    dialect: Dialect,
+    hints: Hints,
+    parts_dir: Path,
+    log: LogFn,
 ) -> list[Path]:
     """Converts any parts that are not cached yet and returns the paths of all parts."""
     log(
@@ -139,27 +138,54 @@ def _convert_parts(
         "(first run only)"
     )
     files.remove_partials(parts_dir)
-    parts: list[Path] = []
     num_threads = os.cpu_count() or 1
-    pending: collections.deque[Future[None]] = collections.deque()
+    futures: list[Future[Path]] = []
+    measured: set[str] = set()
     key = make_cache_key(repr((dialect, parse.__name__)).encode())
-
-    def convert_part(records: Part, part: Path) -> None:
-        table = parse_part(parse, records)
-        if table.num_columns:
-            write_part(part, table, is_csv=parse is parse_csv)
-
     chunks = read_text(path, dialect.encoding)
     with ThreadPoolExecutor(num_threads) as pool:
         for span, records in split_records(path, dialect, chunks, PART_BYTES):
-            parts.append(parts_dir / f"{span.start}-{span.stop}-{key}.arrow")
-            if not _is_intact(parts[-1]):
-                # Waiting for the oldest part to be written limits how many parts are in
-                # memory at once.
-                if len(pending) > num_threads:
-                    pending.popleft().result()
-                pending.append(pool.submit(convert_part, records, parts[-1]))
-        # Asking for the results raises any error of the remaining threads.
-        for future in pending:
-            future.result()
+            # The first part shows which columns of the others are measurements.
+            if len(futures) == 1 and (first := futures[0].result()).exists():
+                measured = find_measurements(PartReader(first), hints)
+            # Waiting for an earlier part limits how many parts are in memory at once.
+            # If the shortcut failed there, it would probably waste time in others too.
+            oldest = len(futures) - num_threads - 1
+            if oldest > 0 and not futures[oldest].result().stem.endswith(MEASURED):
+                measured = set()
+            part = parts_dir / f"{span.start}-{span.stop}-{key}.arrow"
+            futures.append(pool.submit(_convert_part, records, parse, measured, part))
+    # Asking for the results raises any error of the remaining threads.
+    parts = [future.result() for future in futures]
     return [part for part in parts if part.exists()]
+
+
+def _convert_part(
+    records: Part, parse: Parser, measurements: set[str], part: Path
+) -> Path:
+    """Returns the file with some records, and writes it unless it is cached already.
+
+    The file is `part`, or its twin without the text of the measurements. If a scheme
+    needs text that the twin lacks, `part` is written too, and serves all later schemes.
+    Blank records get no file.
+    """
+    if _read_schema(part) is not None:
+        return part
+    twin = part.with_stem(part.stem + MEASURED)
+    if (schema := _read_schema(twin)) is not None:
+        if all(is_text(field.type) or field.name in measurements for field in schema):
+            return twin
+    elif measurements and (table := parse_measured(records, measurements)) is not None:
+        write_part(twin, table, is_csv=True)
+        return twin
+    if (table := parse_part(parse, records)).num_columns:
+        write_part(part, table, is_csv=parse is parse_csv)
+    return part
+
+
+def _read_schema(part: Path) -> pa.Schema | None:
+    """Returns the columns of a cached part, or None if it is missing or damaged."""
+    try:
+        return ArrowReader(part).schema
+    except (FileNotFoundError, pa.ArrowException):
+        return None

@@ -62,6 +62,9 @@ class Hints(NamedTuple):
             only the separator.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.
+        numbers: Patterns for the columns that are read as nothing but numbers, so that
+            a cache need not keep their text (`measurements.py`).
+        not_numbers: Patterns for the exceptions among them, such as categories.
     """
 
     encoding: str | None = None
@@ -73,6 +76,8 @@ class Hints(NamedTuple):
     rules: Rules = CURRENT
     text: str | None = None
     sheet: str | None = None
+    numbers: tuple[str, ...] = ()
+    not_numbers: tuple[str, ...] = ()
 
 
 class Dialect(NamedTuple):

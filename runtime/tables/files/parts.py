@@ -1,10 +1,11 @@
 """Writes and reads one cached part of a large text file.
 
-A part of a CSV file holds every column as text, since only the whole table and the
-scheme decide how a column is read. But most columns are plain numbers, and parsing them
-at every read would take longer than all the rest. Those columns are therefore parsed
-once, and kept as float64 in a second Arrow file beside the part. That file is optional:
-without it, the text gives the same numbers.
+A part of a CSV file holds its columns as text, since only the whole table and the
+scheme decide how a column is read (`measurements.py` has the exception). But most
+columns are plain numbers, and parsing them at every read would take longer than all the
+rest. Those columns are therefore parsed once, and kept as float64 in a second Arrow
+file beside the part. That file is optional: without it, the text gives the same
+numbers.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from diamond.runtime.storage import files
-from diamond.runtime.tables.files.cells import parse_plain_numbers
+from diamond.runtime.tables.files.cells import is_text, parse_plain_numbers
 from diamond.runtime.tables.files.formats import ArrowReader, read_libsvm_width
 
 NUMBERS_SUFFIX = ".numbers"
@@ -57,7 +58,7 @@ def write_part(path: Path, table: pa.Table, *, is_csv: bool) -> None:
     """Writes a part, whose file appears only after that of its numbers."""
     table = table.combine_chunks()
     pairs = zip(table.column_names, table.columns, strict=True) if is_csv else ()
-    parsed = [(name, parse_plain_numbers(column)) for name, column in pairs]
+    parsed = [(name, parse_plain_numbers(x)) for name, x in pairs if is_text(x.type)]
     if numbers := [(name, x) for name, x in parsed if x is not None]:
         names, columns = map(list, zip(*numbers, strict=True))
         _write_blocks(path.with_suffix(NUMBERS_SUFFIX), pa.table(columns, names))

@@ -11,7 +11,7 @@ import io
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,11 +23,13 @@ import pyarrow.json
 
 from diamond.dsl.diagnostics.wording import format_count, shorten
 from diamond.runtime.failures import DataError
-from diamond.runtime.tables.files.cells import is_bare, may_contain
+from diamond.runtime.tables.files.cells import MISSING_WORDS, is_bare, may_contain
 from diamond.runtime.tables.files.dialect import UNSPLIT, Dialect, match_value, repeat
 from diamond.runtime.tables.files.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 
 MAX_ROW_BYTES = 64 * 2**20
+# Lines are counted in pieces of this size, which fit the processor's cache.
+COUNTED_BYTES = 2**17
 # A spreadsheet often ends with a row of totals, which is not an example and is refused.
 # It is sought among this many last rows, since a row of means or a note may follow it.
 MAX_SUMMARY_ROWS = 3
@@ -55,11 +57,19 @@ Parser = Callable[[Part], pa.Table]
 
 def count_lines(data: bytes | bytearray) -> int:
     """Counts line ends, whether they are those of Unix, Windows or old Macs."""
-    num_returns = data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0
-    # NumPy counts four times as fast as `bytes.count`, and faster still in pieces that
-    # fit the processor's cache.
-    pieces = np.array_split(np.frombuffer(data, np.uint8), len(data) // 2**18 + 1)
-    return sum(int(np.count_nonzero(x == ord("\n"))) for x in pieces) + num_returns
+    count, characters = 0, np.frombuffer(data, np.uint8)
+    # NumPy counts four times as fast as `bytes.count`.
+    for start in range(0, len(data), COUNTED_BYTES):
+        stop = start + COUNTED_BYTES
+        is_feed = characters[start : stop + 1] == ord("\n")
+        count += int(np.count_nonzero(is_feed[:COUNTED_BYTES]))
+        if data.find(b"\r", start, stop) >= 0:
+            # A carriage return ends a line unless a line feed follows, which may be
+            # the first byte of the next piece.
+            is_end = characters[start:stop] == ord("\r")
+            is_end[: len(is_feed) - 1] &= ~is_feed[1:]
+            count += int(np.count_nonzero(is_end))
+    return count
 
 
 def split_records(
@@ -156,6 +166,32 @@ def parse_csv(part: Part) -> pa.Table:
         DataError: For an open quote, a row with too many or too few values, or a row of
             totals at the end.
     """
+    dialect, table = part.dialect, split_cells(part)
+    if not (width := table.num_columns):
+        return table
+    # In a file with one free text on each line, an empty line is kept as a row.
+    # `diamondc predict` gives one prediction for each row, so its n-th prediction then
+    # belongs to the file's n-th text, even after an empty one.
+    if dialect.separator == UNSPLIT:
+        return table.rename_columns(list(dialect.columns))
+    # A file that was concatenated from several repeats the header, which is not a row.
+    header = [dialect.columns] if dialect.header and width > 1 else []
+    table = _drop_rows(table, [[""] * width, *header])
+    if _has_quotes(part):
+        _check_swallowed_rows(part, table)
+    check_totals(part, table)
+    return table.rename_columns(list(dialect.columns))
+
+
+def split_cells(part: Part, numbers: Collection[str] = ()) -> pa.Table:
+    """Splits CSV records into columns, which are named by their positions.
+
+    The columns that `numbers` names are parsed as float64, and all others stay text.
+
+    Raises:
+        DataError: For an open quote, or a row with too many or too few values.
+        pa.ArrowInvalid: If one of the `numbers` has other text.
+    """
     dialect, data = part.dialect, part.data
     if not dialect.columns or not data or data.isspace():
         return pa.table({})
@@ -177,26 +213,30 @@ def parse_csv(part: Part) -> pa.Table:
         return "error"
 
     names = [str(index) for index in range(len(dialect.columns))]
+    types = [pa.float64() if x in numbers else pa.string() for x in dialect.columns]
     try:
-        table = pyarrow.csv.read_csv(
+        return pyarrow.csv.read_csv(
             pa.BufferReader(data),
             pyarrow.csv.ReadOptions(
                 use_threads=False, block_size=len(data) + 1, column_names=names
             ),
             pyarrow.csv.ParseOptions(
                 delimiter=dialect.separator,
-                quote_char=dialect.quotes != "none" and '"',
+                quote_char=has_quotes and '"',
                 escape_char=dialect.quotes == "backslash" and "\\",
-                newlines_in_values=True,
+                # Allowing them costs a further pass over the text.
+                newlines_in_values=has_quotes or dialect.quotes == "backslash",
                 ignore_empty_lines=dialect.separator != UNSPLIT,
                 invalid_row_handler=skip_blank,
             ),
             pyarrow.csv.ConvertOptions(
-                column_types=dict.fromkeys(names, pa.string()),
+                column_types=dict(zip(names, types, strict=True)),
                 check_utf8=not data.isascii(),
-                null_values=["NA"],
+                # Text is missing only where R wrote a bare `NA`. In other files, these
+                # words apply to the columns of numbers alone.
+                null_values=["NA"] if dialect.has_bare_na else MISSING_WORDS,
                 strings_can_be_null=dialect.has_bare_na,
-                quoted_strings_can_be_null=False,
+                quoted_strings_can_be_null=not dialect.has_bare_na,
             ),
         )
     except pa.ArrowInvalid as error:
@@ -212,18 +252,6 @@ def parse_csv(part: Part) -> pa.Table:
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: mend or delete it, or set `separator`, `header` or `quotes`",
         ) from error
-    # In a file with one free text on each line, an empty line is kept as a row.
-    # `diamondc predict` gives one prediction for each row, so its n-th prediction then
-    # belongs to the file's n-th text, even after an empty one.
-    if dialect.separator == UNSPLIT:
-        return table.rename_columns(list(dialect.columns))
-    # A file that was concatenated from several repeats the header, which is not a row.
-    header = [dialect.columns] if dialect.header and len(names) > 1 else []
-    table = _drop_rows(table, [[""] * len(names), *header])
-    if has_quotes:
-        _check_swallowed_rows(part, table)
-    check_totals(part, table)
-    return table.rename_columns(list(dialect.columns))
 
 
 def _drop_rows(table: pa.Table, rows: Sequence[Sequence[str]]) -> pa.Table:

@@ -151,3 +151,10 @@ def test_statistics_keep_their_last_bit(tmp_path, width):
     means = x.sum(axis=0) / len(x)
     assert stats.means == tuple(means)
     assert stats.sum_squares == tuple(((x - means) ** 2).sum(axis=0))
+
+
+def test_a_line_end_counts_once_wherever_the_text_is_cut(monkeypatch):
+    monkeypatch.setattr(text, "COUNTED_BYTES", 2)
+    for characters in itertools.product(b"a\r\n", repeat=5):
+        data = bytes(characters)
+        assert text.count_lines(data) == len((data + b"a").splitlines()) - 1, data
