@@ -96,6 +96,8 @@ def _in_the_language(family: str, row: TermEntry) -> str:
     is_for_stages = family == "pipeline_compression"
     setting = "`compression` in `pipeline`" if is_for_stages else f"`{family}`"
     lines = ["## In the language", f"`{row.name}`, a choice of {setting}."]
+    if family == "strategy":
+        lines.append(f"Write it as in `parallelism {{ {row.name} over AXIS }}`.")
     if rows:
         lines.append(table(("argument", "takes", "default", "meaning"), rows))
     return "\n\n".join(lines)

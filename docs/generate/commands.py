@@ -17,8 +17,10 @@ from docs.generate.markdown import Cells, escape, format_page, table
 VARIABLES = {
     "DIAMONDC_TRACEBACKS": "If set, the tracebacks of library threads are shown.",
     "DIAMONDC_DATA_CACHE_GIB": "Limits the cache of data from buckets; by default 50.",
-    "DIAMONDC_PROGRAM_CACHE_GIB": "Limits the cache of compiled programs; by default "
-    "1, and 0 turns it off.",
+    "DIAMONDC_PROGRAM_CACHE_GIB": "Limits the [cache of compiled "
+    "programs](troubleshooting.md#compiling); by default 1. A new program displaces "
+    "those that were used longest ago, and a damaged one is compiled again. With 0, or "
+    "under 0.001, nothing is stored or deleted.",
     "DIAMOND_ATTENTION": "`blockwise` turns the fused kernels of attention off.",
     "XDG_CACHE_HOME": "Holds the caches, in `diamondc/`; by default `~/.cache`.",
     "NO_COLOR": "If set, output has no colours.",

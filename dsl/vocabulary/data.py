@@ -353,10 +353,17 @@ class Table(Term):
     is the follow-up. A policy's `columns` must list the two dates. A site's description
     can set `follow_up` for that site alone, and convert the days with a `divisor`.
 
-    A table with more than 128 MiB of values is streamed in blocks. CSV and other text
-    formats are converted once, but Parquet streams faster. The evaluation of a streamed
-    table uses at most 100,000 held-out rows. The evaluation of any table uses only as
-    many held-out rows as fit in 128 MiB once they are tokenized or one-hot encoded.
+    CSV and other text files of more than 64 MiB in all are converted into `.diamond/`
+    beside the scheme, which Parquet does not need. A number with decimals usually takes
+    8 bytes there, and any other value up to 12 bytes more than its text. A file is
+    converted again after each change, and once more if a later scheme leaves out such a
+    column of numbers, or reads it as names. The directory may be deleted when no run is
+    using it, but keep any `party*.json`.
+
+    A table with more than 128 MiB of values is streamed in blocks. The evaluation of a
+    streamed table uses at most 100,000 held-out rows. The evaluation of any table uses
+    only as many held-out rows as fit in 128 MiB once they are tokenized or one-hot
+    encoded.
 
     The shuffle mixes blocks from across the table within 160 MiB of memory, so even
     sorted files give balanced batches. The last rows of an epoch are skipped if they do

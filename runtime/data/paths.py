@@ -10,7 +10,7 @@ import fnmatch
 import hashlib
 import json
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +43,20 @@ def make_cache_dir(root: Path) -> Path:
     if not (cache_dir / ".gitignore").exists():
         files.write_atomic(cache_dir, ".gitignore", b"*\n")
     return cache_dir
+
+
+def restrict_access(cache_dir: Path, sources: Iterable[Path]) -> None:
+    """Closes a cache to the users who may not read all files that it gets copies of."""
+    # Another user may own the cache, and some file systems have no modes.
+    with contextlib.suppress(OSError):
+        cache, denied = cache_dir.stat(), 0
+        for source in map(Path.stat, sources):
+            if not source.st_mode & stat.S_IROTH:
+                denied |= stat.S_IRWXO
+                if not source.st_mode & stat.S_IRGRP or source.st_gid != cache.st_gid:
+                    denied |= stat.S_IRWXG
+        if cache.st_mode & denied:
+            cache_dir.chmod(stat.S_IMODE(cache.st_mode) & ~denied)
 
 
 def make_cache_key(identity: bytes) -> str:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 
 NoteFn = Callable[[str], None]
 _PREFIX = "warning: "
+# This ends the note that announces the filling of a cache, which can take hours.
+FIRST_RUN = "(first run only)"
 
 
 class WarningNote(str):
@@ -42,3 +44,9 @@ def restore_note(text: str) -> str:
 def pass_warnings(note: Callable[[WarningNote], None]) -> NoteFn:
     """Returns a `NoteFn` that hands only warnings to `note`."""
     return lambda text: note(text) if isinstance(text, WarningNote) else None
+
+
+def pass_warnings_and_waits(note: NoteFn) -> NoteFn:
+    """Works like `pass_warnings`, but also hands on why a first start takes long."""
+    warn = pass_warnings(note)
+    return lambda text: note(text) if text.endswith(FIRST_RUN) else warn(text)

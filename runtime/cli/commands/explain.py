@@ -149,11 +149,11 @@ def explain(
         from diamond.runtime.federation.link_bytes import describe_link
         from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
         from diamond.runtime.planning.calibration import find_machine
-        from diamond.runtime.system.notes import pass_warnings
+        from diamond.runtime.system.notes import pass_warnings_and_waits
 
     certify = certify or num_devices is not None
     device = scheme.accelerator if certify and num_devices is None else None
-    warn = pass_warnings(print_note)
+    warn = pass_warnings_and_waits(print_note)
     root = open_root(data_root or Path(file).parent, scheme, print_note)
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.

@@ -52,6 +52,7 @@ from diamond.runtime.system.background import (
     map_in_background,
     repeat_in_background,
 )
+from diamond.runtime.system.notes import FIRST_RUN
 
 # This number is part of every key. Raise it whenever the store's files change their
 # layout, so that old ones are not used.
@@ -172,6 +173,8 @@ def load_shards(
         hint = "it is needed to keep the tokens"
         with as_data_error(f"{folder} cannot be written", hint=hint):
             files.make_directory(folder)
+            sources = (item for item in inputs if isinstance(item, Path))
+            cache.restrict_access(folder.parent, sources)
             files.remove_partials(folder)
             with stale.report_stale_tokens(folder, log):
                 _run_jobs(pending, folder, log)
@@ -203,7 +206,7 @@ def _run_jobs(jobs: Sequence["_Job"], folder: Path, log: LogFn) -> None:
         size = format_bytes(total_bytes)
         # A note would show a bucket's local copy as its URL, where nothing is written.
         place = "this host's cache" if is_copy(folder) else folder
-        log(f"preparing the tokens of {count}, {size}, in {place} (first run only)")
+        log(f"preparing the tokens of {count}, {size}, in {place} {FIRST_RUN}")
 
     def report() -> None:
         done = format_bytes(sum(job.num_bytes for job in jobs if job.is_done))

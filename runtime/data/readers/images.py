@@ -41,6 +41,7 @@ from diamond.runtime.data.paths import (
     MAX_EAGER_BYTES,
     make_cache_dir,
     make_cache_key,
+    restrict_access,
     stat_file,
 )
 from diamond.runtime.data.readers.image_folders import list_images
@@ -56,6 +57,7 @@ from diamond.runtime.data.readers.pixels import (
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.system.notes import FIRST_RUN
 
 # This number is part of the cache's key, and must be raised whenever `decode_image`
 # changes its pixels.
@@ -236,7 +238,7 @@ def _decode_cached(
     key = make_cache_key(repr((version, form, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
-        make_cache_dir(root)
+        restrict_access(make_cache_dir(root), paths)
         # Other processes wait for this claim. The file is opened only afterwards, since
         # NFS would otherwise not show what they have written.
         with files.hold_claim(path.parent, key):
@@ -273,7 +275,7 @@ def _append_missing_images(
         file.write(header.getvalue())
     file.seek(header_bytes + num_written * image_bytes)
     if num_written < len(paths):
-        options.log(f"decoding {len(paths) - num_written:,} images (first run only)")
+        options.log(f"decoding {len(paths) - num_written:,} images {FIRST_RUN}")
     is_raw = options.rules.reads_raw_images
     decode = old_formats.decode_image if is_raw else decode_image
     with ThreadPoolExecutor() as pool:

@@ -8,6 +8,8 @@ boundaries and converted to Arrow once, in parallel:
         0-16777201-9c1e.arrow    records in this byte range, read in one dialect
         0-16777201-9c1e.numbers  their columns of plain numbers (`parts.py`)
         51d0a7c2e4b8f063.json    the dialect and the parts, written last
+      7b41e09c2d5a8f36.versions/ hash of the path alone
+        3f2a8c61b0d9e574         an empty file for each version that was converted
 
 A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
 text is written, such as its encoding and separator. Parts are written atomically, so an
@@ -29,11 +31,13 @@ from diamond.runtime.data.paths import (
     CACHE_DIR,
     make_cache_dir,
     make_cache_key,
+    restrict_access,
     stat_file,
 )
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.system.notes import FIRST_RUN, as_warning
 from diamond.runtime.tables.files import format_1
 from diamond.runtime.tables.files.cells import is_text
 from diamond.runtime.tables.files.dialect import (
@@ -98,7 +102,7 @@ def open_text(
         "Parquet"
     )
     with as_data_error(f"{path} cannot be converted in {parts_dir}", hint=hint):
-        make_cache_dir(cache_root)
+        restrict_access(make_cache_dir(cache_root), [path])
         files.make_directory(parts_dir)
         with files.lock_directory(parts_dir):
             index = f"{make_cache_key(repr(hints).encode())}.json"
@@ -133,10 +137,9 @@ def _convert_parts(
     log: LogFn,
 ) -> list[Path]:
     """Converts any parts that are not cached yet and returns the paths of all parts."""
-    log(
-        f"converting {path.stat().st_size / 1e6:,.0f} MB of {path.name} to Arrow "
-        "(first run only)"
-    )
+    megabytes = path.stat().st_size / 1e6
+    log(f"converting {megabytes:,.0f} MB of {path.name} to Arrow {FIRST_RUN}")
+    _warn_of_stale_copies(path, parts_dir, log)
     files.remove_partials(parts_dir)
     num_threads = os.cpu_count() or 1
     futures: list[Future[Path]] = []
@@ -158,6 +161,20 @@ def _convert_parts(
     # Asking for the results raises any error of the remaining threads.
     parts = [future.result() for future in futures]
     return [part for part in parts if part.exists()]
+
+
+def _warn_of_stale_copies(path: Path, parts_dir: Path, log: LogFn) -> None:
+    """Records which file a directory of parts is from, and names its earlier ones.
+
+    Those are not deleted, since a run that began before the file changed reads them.
+    """
+    key = make_cache_key(os.fsencode(path.absolute()))
+    files.make_directory(versions := parts_dir.with_name(f"{key}.versions"))
+    files.write_atomic(versions, parts_dir.name, b"")
+    copies = (parts_dir.with_name(x.name) for x in sorted(versions.iterdir()))
+    if stale := [str(x) for x in copies if x != parts_dir and x.is_dir()]:
+        advice = f"once no run reads its earlier contents, delete {', '.join(stale)}"
+        log(as_warning(f"{path.name} has changed since it was converted: {advice}"))
 
 
 def _convert_part(
