@@ -13,8 +13,8 @@ from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
 # called starts. These figures are a line through what
 # `benchmarks/prediction/host_time.py --unlimited` measured on 2, 4 and 8 hosts, and are
 # within 0.7 starts of each point. gloo's own reduce-scatter takes longer, but is used
-# only on links so slow that this does not matter. A link that `tc` shapes takes the
-# processor over twice as long for each byte.
+# only between two hosts, on links so slow that this does not matter. A link that `tc`
+# shapes takes the processor over twice as long for each byte.
 _STARTS_PER_COLLECTIVE, _STARTS_PER_HOP = 0.5, 0.15
 _BYTES_PER_START = 900_000
 

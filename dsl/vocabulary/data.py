@@ -356,9 +356,9 @@ class Table(Term):
     CSV and other text files of more than 64 MiB in all are converted into `.diamond/`
     beside the scheme, which Parquet does not need. A number with decimals usually takes
     8 bytes there, and any other value up to 12 bytes more than its text. A file is
-    converted again after each change, and once more if a later scheme leaves out such a
-    column of numbers, or reads it as names. The directory may be deleted when no run is
-    using it, but keep any `party*.json`.
+    converted again after each change, and once more for `predict`, or for a later
+    scheme that leaves out such a column of numbers or reads it as names. The directory
+    may be deleted when no run is using it, but keep any `party*.json`.
 
     A table with more than 128 MiB of values is streamed in blocks. The evaluation of a
     streamed table uses at most 100,000 held-out rows. The evaluation of any table uses

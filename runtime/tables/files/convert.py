@@ -13,7 +13,7 @@ boundaries and converted to Arrow once, in parallel:
 
 A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
 text is written, such as its encoding and separator. Parts are written atomically, so an
-interrupted conversion can be resumed. A part whose name ends in `-measured` has some
+interrupted conversion can be resumed. A part whose name ends in `-compact` has some
 columns only as numbers (`measurements.py`).
 """
 
@@ -67,7 +67,7 @@ MAX_UNCACHED_BYTES = 64 * 2**20
 # Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
 MAX_INDEX_BYTES = 64 * 2**20
-MEASURED = "-measured"
+COMPACT = "-compact"
 
 
 def open_text(
@@ -143,21 +143,27 @@ def _convert_parts(
     files.remove_partials(parts_dir)
     num_threads = os.cpu_count() or 1
     futures: list[Future[Path]] = []
-    measured: set[str] = set()
+    measurements: set[str] = set()
     key = make_cache_key(repr((dialect, parse.__name__)).encode())
-    chunks = read_text(path, dialect.encoding)
+    splits = split_records(path, dialect, read_text(path, dialect.encoding), PART_BYTES)
     with ThreadPoolExecutor(num_threads) as pool:
-        for span, records in split_records(path, dialect, chunks, PART_BYTES):
-            # The first part shows which columns of the others are measurements.
-            if len(futures) == 1 and (first := futures[0].result()).exists():
-                measured = find_measurements(PartReader(first), hints)
-            # Waiting for an earlier part limits how many parts are in memory at once.
-            # If the shortcut failed there, it would probably waste time in others too.
-            oldest = len(futures) - num_threads - 1
-            if oldest > 0 and not futures[oldest].result().stem.endswith(MEASURED):
-                measured = set()
+        following = next(splits, None)
+        while following:
+            (span, records), following = following, next(splits, None)
             part = parts_dir / f"{span.start}-{span.stop}-{key}.arrow"
-            futures.append(pool.submit(_convert_part, records, parse, measured, part))
+            # The last part keeps all its text, in which closing rows are sought.
+            columns = measurements if following else set()
+            futures.append(pool.submit(_convert_part, records, parse, columns, part))
+            if len(futures) == 1:
+                # The first part shows which columns of the others are measurements.
+                if following and futures[0].result().exists():
+                    measurements = find_measurements(PartReader(part), hints)
+            elif len(futures) > num_threads + 1:
+                # Waiting for an earlier part limits how many are in memory at once. If
+                # it needed all its text, later ones probably would be parsed twice too.
+                earlier = futures[-num_threads - 1].result()
+                if not earlier.stem.endswith(COMPACT):
+                    measurements = set()
     # Asking for the results raises any error of the remaining threads.
     parts = [future.result() for future in futures]
     return [part for part in parts if part.exists()]
@@ -182,19 +188,19 @@ def _convert_part(
 ) -> Path:
     """Returns the file with some records, and writes it unless it is cached already.
 
-    The file is `part`, or its twin without the text of the measurements. If a scheme
-    needs text that the twin lacks, `part` is written too, and serves all later schemes.
-    Blank records get no file.
+    The file is `part`, or a compact one without the text of the measurements. If a
+    scheme needs text that the compact file lacks, `part` is written too, and serves all
+    later schemes. Blank records get no file.
     """
     if _read_schema(part) is not None:
         return part
-    twin = part.with_stem(part.stem + MEASURED)
-    if (schema := _read_schema(twin)) is not None:
+    compact = part.with_stem(part.stem + COMPACT)
+    if (schema := _read_schema(compact)) is not None:
         if all(is_text(field.type) or field.name in measurements for field in schema):
-            return twin
+            return compact
     elif measurements and (table := parse_measured(records, measurements)) is not None:
-        write_part(twin, table, is_csv=True)
-        return twin
+        write_part(compact, table, is_csv=True)
+        return compact
     if (table := parse_part(parse, records)).num_columns:
         write_part(part, table, is_csv=parse is parse_csv)
     return part

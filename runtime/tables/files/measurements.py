@@ -1,15 +1,16 @@
 """Parses the measurements of a large CSV file straight into numbers.
 
-A *measurement* is a column that the scheme reads only as numbers, and that begins with
-a value such as `0.25`, which can only have a decimal point. Its later text can decide
-nothing (`forms.py`). So only the file's first cached part keeps that text, and the
-others store float64, as a Parquet file would. That saves a pass over the text, and
-over half of the cache's size.
+A *measurement* is a column that the scheme reads only as numbers, and whose first rows
+have a value such as `0.25`, which can only have a decimal point. Its later text can
+decide nothing (`forms.py`), except in closing rows such as totals. So only the first
+and the last cached part of a file keep that text, and the others store float64, as a
+Parquet file would. That saves a pass over the text, and over half of the cache's size.
 
 This is only a shortcut. A part with anything unusual is left to `parse_csv`, which
 alone drops rows and words errors.
 """
 
+from collections import Counter
 from collections.abc import Collection
 
 import pyarrow as pa
@@ -26,7 +27,7 @@ from diamond.runtime.tables.files.cells import (
 )
 from diamond.runtime.tables.files.dialect import Hints
 from diamond.runtime.tables.files.parts import PartReader
-from diamond.runtime.tables.files.text import MAX_SUMMARY_ROWS, TOTAL, Part, split_cells
+from diamond.runtime.tables.files.text import Part, split_cells
 from diamond.runtime.tables.wildcards import select_columns
 
 # A column must show its decimal point within this many rows.
@@ -36,8 +37,9 @@ NUM_FIRST_ROWS = 100
 def find_measurements(first: PartReader, hints: Hints) -> set[str]:
     """Returns the names of a file's measurements, given its first part."""
     names = first.schema.names
-    folded = [*map(fold_name, names)]
+    folded = Counter(map(fold_name, names))
     excluded = set(select_columns(map(fold_name, hints.not_numbers), folded))
+    excluded |= {name for name, count in folded.items() if count > 1}
     candidates = [
         name
         for name in select_columns(hints.numbers, names)
@@ -48,16 +50,20 @@ def find_measurements(first: PartReader, hints: Hints) -> set[str]:
     if not (candidates and first.block_sizes):
         return set()
     rows = first.read(0, candidates)[:NUM_FIRST_ROWS]
-    point, comma = (ColumnType("numbers", form).convert for form in FORMS["numbers"])
-    return {
-        x for x in candidates if comma(rows[x]).null_count > point(rows[x]).null_count
-    }
+    return {name for name in candidates if _rules_out_comma(rows[name])}
+
+
+def _rules_out_comma(column: pa.ChunkedArray) -> bool:
+    """Returns whether some text is a number with a decimal point, but not a comma."""
+    point, comma = (ColumnType("numbers", x).convert(column) for x in FORMS["numbers"])
+    return bool(comma.null_count > point.null_count)
 
 
 def parse_measured(part: Part, measurements: Collection[str]) -> pa.Table | None:
     """Works like `parse_csv`, but gives the measurements as float64.
 
-    Returns None for a part that `parse_csv` might read differently, or refuse.
+    The part must not be the file's last, since no row of totals is sought. The result
+    is None if `parse_csv` might read the part differently, or refuse it.
     """
     try:
         table = split_cells(part, measurements)
@@ -66,25 +72,22 @@ def parse_measured(part: Part, measurements: Collection[str]) -> pa.Table | None
     if not table.num_rows or _has_empty_row(table):
         return None
     for column in table.columns:
-        if is_text(column.type):
-            # These are the signs of a row of totals, and of rows between stray quotes.
-            last = filter(None, column[-MAX_SUMMARY_ROWS:].to_pylist())
-            has_total = any(TOTAL.fullmatch(cell.strip()) for cell in last)
-            if has_total or may_contain(column, b"\n"):
-                return None
+        # A line break in a value may mean rows that lie between two stray quotes.
+        if is_text(column.type) and may_contain(column, b"\n"):
+            return None
         # With a space before it, `nan` is parsed as a number and not as missing.
-        elif pc.any(pc.is_nan(column)).as_py():
+        if not is_text(column.type) and pc.any(pc.is_nan(column)).as_py():
             return None
     return table.rename_columns(list(part.dialect.columns))
 
 
 def _has_empty_row(table: pa.Table) -> bool:
     """Returns whether all values of some row are missing or blank."""
-    # The numbers come first, since they rule out most rows at no cost.
-    for field in sorted(table.schema, key=lambda field: is_text(field.type)):
-        column = table[field.name]
-        column = ColumnType("names").strip(column) if is_text(field.type) else column
-        if not column.null_count:
+    is_empty = pa.scalar(True)
+    # The numbers come first, since they rule out most rows at little cost.
+    for column in sorted(table.columns, key=lambda column: is_text(column.type)):
+        column = ColumnType("names").strip(column) if is_text(column.type) else column
+        is_empty = pc.and_(is_empty, column.is_null())
+        if not pc.any(is_empty).as_py():
             return False
-        table = table.filter(column.is_null())
     return True

@@ -95,7 +95,7 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
     named = (*tested, *roles.values(), *config.inputs, *config.categories)
     spelled = [name for name in named if "*" not in name]
     hints = _make_hints(config, spelled)._replace(rules=options.rules.narrow(config))
-    hints = _name_numbers(hints, config, may_have_classes(loss))
+    hints = _add_number_hints(hints, config, may_have_classes(loss))
     blocks = open_blocks(root, config.files, log, hints)
     if not blocks:
         raise DataError(f"the files of `{config.files}` have no rows")
@@ -273,14 +273,16 @@ def _make_hints(config: Table, names: Iterable[str]) -> Hints:
     return Hints(*dialect, in_file, text=text, sheet=config.sheet)
 
 
-def _name_numbers(hints: Hints, config: Table, has_classes: bool) -> Hints:
+def _add_number_hints(hints: Hints, config: Table, has_classes: bool) -> Hints:
     """Adds which columns training reads as nothing but plain numbers.
 
-    A column that is not in use keeps its text, by which a policy tells rows apart.
+    A column that `inputs` omits keeps its text, by which a policy tells rows apart.
     """
     if config.text or config.missing_values or get_columns(config):
         return hints
-    numbers = [*config.inputs] if is_listed(config.inputs) else ["*"]
+    # What a pattern such as `x*` matches depends on the spelling in all other files.
+    spelled = [name for name in config.inputs if "*" not in name]
+    numbers = spelled if is_listed(config.inputs) else ["*"]
     others = [*config.categories, *list_roles(config).values()]
     others += filter(None, [config.key, *(each.column for each in config.where)])
     if config.target:

@@ -126,7 +126,7 @@ class TableFile(NamedTuple):
 
     @property
     def is_csv(self) -> bool:
-        """Whether the file stores all values as text."""
+        """Whether the original file has all values as text."""
         return bool(self.dialect and self.dialect.separator)
 
     @property

@@ -14,7 +14,7 @@ from diamond.runtime.tables.files import convert, source
 from diamond.runtime.tables.open import scan_table
 
 TERM = Table("t.csv", "y", 4, categories=("c",), missing="mean", held_out=0.0)
-ROWS = [f"{'ab'[i % 2]},{i % 7 / 4:.2f},{i},{i % 3}.0" for i in range(60)]
+ROWS = [f"{'ab'[i % 2]},{i % 7 / 4:.2f},{i},{i % 3}.0" for i in range(80)]
 
 
 def write(root, rows, header="c,x,n,y"):
@@ -46,10 +46,10 @@ def list_stored_text(root):
 
 
 @pytest.mark.parametrize("gap", ["", "NA", '""', "nan"])
-def test_only_the_first_part_keeps_the_text_of_measurements(tmp_path, gap):
+def test_only_the_outer_parts_keep_the_text_of_measurements(tmp_path, gap):
     write(tmp_path, [*ROWS[:40], f"a,{gap},1,2.0", *ROWS[40:]])
     np.testing.assert_equal(read_in_parts(tmp_path), read(tmp_path))
-    assert list_stored_text(tmp_path) == ["cn", "cn", "cxny"]
+    assert list_stored_text(tmp_path) == ["cn", "cn", "cxny", "cxny"]
 
 
 @pytest.mark.parametrize(
@@ -62,24 +62,33 @@ def test_only_the_first_part_keeps_the_text_of_measurements(tmp_path, gap):
         ",NA,,NA",
         "c,x,n,y",
         "a,1.5,1",
-        "Total,1.5,1,2.0",
-        "Mean,1.5,1,2.0",
         '"a,1.5,1,2.0\nb",1.5,1,2.0',
     ],
 )
 def test_an_odd_row_in_a_later_part_is_read_or_refused_alike(tmp_path, row):
-    write(tmp_path, [*ROWS, row])
+    write(tmp_path, [*ROWS[:35], row, *ROWS[35:]])
     np.testing.assert_equal(read_in_parts(tmp_path), read(tmp_path))
 
 
+@pytest.mark.parametrize("row", ["NA,Mean,2.0", ",Mean,2.0", ",Total,2.0"])
+def test_a_closing_row_is_read_or_refused_alike(tmp_path, row):
+    write(tmp_path, [*(f"{i}.25,P{i % 2},2.0" for i in range(90)), row], "x,c,y")
+    np.testing.assert_equal(read_in_parts(tmp_path), read(tmp_path))
+
+
+def test_a_name_that_stands_twice_is_refused_alike(tmp_path):
+    write(tmp_path, [f"{row},a" for row in ROWS], "c,x,n,y,x")
+    assert "several columns `x`" in read_in_parts(tmp_path)
+
+
 def test_a_repeated_header_of_numbers_is_no_row(tmp_path):
-    write(tmp_path, [*ROWS, "c,0,n,1"], "c,0,n,1")
+    write(tmp_path, [*ROWS[:35], "c,0,n,1", *ROWS[35:]], "c,0,n,1")
     arrays, *_ = read_in_parts(tmp_path, replace(TERM, target="1"))
     assert len(arrays["y"]) == len(ROWS)
 
 
 def test_other_schemes_get_the_text_from_one_further_conversion(tmp_path):
-    write(tmp_path, [*ROWS, "a,0.5,1,01"])
+    write(tmp_path, [*ROWS[:35], "a,0.5,1,01", *ROWS[35:]])
     for other in [
         (TERM,),
         (replace(TERM, categories=("c", "X*")),),
@@ -87,7 +96,7 @@ def test_other_schemes_get_the_text_from_one_further_conversion(tmp_path):
         (TERM, CrossEntropy),
     ]:
         np.testing.assert_equal(read_in_parts(tmp_path, *other), read(tmp_path, *other))
-    assert list_stored_text(tmp_path) == ["cn"] * 2 + ["cxny"] * 3
+    assert list_stored_text(tmp_path) == ["cn"] * 2 + ["cxny"] * 4
 
 
 @pytest.mark.parametrize(
@@ -95,6 +104,7 @@ def test_other_schemes_get_the_text_from_one_further_conversion(tmp_path):
     [
         ({"categories": ("c", "X*")}, MeanSquaredError, "cxn"),
         ({"inputs": ("n",)}, MeanSquaredError, "cxn"),
+        ({"inputs": ("X*",)}, MeanSquaredError, "cxn"),
         ({"group": "X"}, MeanSquaredError, "cxn"),
         ({"missing_values": ("?",)}, MeanSquaredError, "cxny"),
         ({}, CrossEntropy, "cny"),
@@ -104,7 +114,7 @@ def test_a_column_with_another_use_keeps_its_text(tmp_path, settings, loss, text
     write(tmp_path, ROWS)
     arguments = tmp_path, replace(TERM, **settings), loss
     np.testing.assert_equal(read_in_parts(*arguments), read(*arguments))
-    assert list_stored_text(tmp_path) == sorted([text, text, "cxny"])
+    assert list_stored_text(tmp_path) == sorted([text, text, "cxny", "cxny"])
 
 
 def test_a_file_with_odd_rows_throughout_is_not_parsed_twice(tmp_path, monkeypatch):
