@@ -18,6 +18,7 @@ from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
+from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.study import Study
@@ -27,6 +28,13 @@ from diamond.runtime.training.schedule import is_archive_due
 
 # These are keys in a checkpoint's metadata.
 HISTORY, IS_COMMON = "history", "is_common"
+
+
+def is_untrained(checkpoints: CheckpointReader) -> bool:
+    """Returns whether a site has certainly trained none of its checkpoints itself."""
+    # Only a trained checkpoint has a history, and a damaged one may have had one.
+    histories = [history for _, history in checkpoints.list_metadata(HISTORY)]
+    return len(histories) == len(checkpoints.all_steps()) and not any(histories)
 
 
 class ModelStore:
@@ -80,7 +88,9 @@ class ModelStore:
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
             updated |= store.fingerprint.digests
             is_changed = updated != fields
-            is_accepted = is_changed and (may_have_other_data or self._is_untrained())
+            is_accepted = is_changed and (
+                may_have_other_data or is_untrained(self.checkpoints)
+            )
             if is_accepted:
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
@@ -91,10 +101,6 @@ class ModelStore:
                 self._forget_checksums()
         store.load_checksums()
         self.checkpoints.check_free_space(self._program.abstract_state)
-
-    def _is_untrained(self) -> bool:
-        # Only a checkpoint that the site has trained itself has a history.
-        return not any(history for _, history in self.list_histories())
 
     def list_histories(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint."""
