@@ -15,6 +15,7 @@ recurrent neural networks", arXiv 1211.5063, 2012.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -94,15 +95,18 @@ def with_clipping(
         notes: GradientNotes | None = None,
     ) -> Any:
         notes = notes or GradientNotes()
-        if max_norm is None and skip_spikes is None and not notes.measures_norm:
+        needs_norm = max_norm is not None or skip_spikes is not None
+        if not (needs_norm or notes.measures_norm):
             return optimizer.update(gradients, state, params)
         leaves, treedef = jax.tree.flatten(gradients)
         if needs_gradient is not None:
             pairs = zip(leaves, needs_gradient, strict=True)
             leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
-        squares = [square(leaf) for leaf in leaves]
-        if max_norm is not None or skip_spikes is not None:
-            squares = [jnp.sum(x) for x in squares]
+        counts = [_count_shards(index, sharding_axes) for index in range(len(leaves))]
+        if not needs_norm and is_traced_for_one_cpu():
+            leaves, counts = _join_small_leaves(leaves, counts, needs_gradient)
+        squares = [jnp.sum(square(leaf)) for leaf in leaves]
+        if needs_norm:
             norm = compute_global_norm(squares, sharding_axes)
         if max_norm is not None:
             is_within_limit = norm < max_norm
@@ -112,7 +116,10 @@ def with_clipping(
             gradients = jax.tree.unflatten(treedef, leaves)
         updates, new_state = optimizer.update(gradients, state, params)
         if notes.measures_norm:
-            notes.metrics[SQUARED_NORM] = _weigh_own_part(squares, sharding_axes)
+            # The host takes a mean over a replica's devices. For a leaf in n shards,
+            # that is their sum divided by n, which this factor undoes.
+            terms = (count * x for count, x in zip(counts, squares, strict=True))
+            notes.metrics[SQUARED_NORM] = sum(terms, jnp.zeros(()))
         if skip_spikes is None or notes.history is None:
             return updates, new_state
         is_spike, notes.history = detect_spike(norm, notes.history, skip_spikes)
@@ -140,25 +147,29 @@ def compute_global_norm(
     return jnp.sqrt(sum(squares))
 
 
-def _weigh_own_part(
-    squares: Sequence[jax.Array], sharding_axes: Sequence[ShardingAxis]
-) -> jax.Array:
-    """Returns a number whose mean over a replica's devices is the squared norm.
+def _count_shards(index: int, sharding_axes: Sequence[ShardingAxis]) -> int:
+    """Returns into how many shards the leaf with this index is cut."""
+    return math.prod(x.wire.size for x in sharding_axes if index in x.leaf_indices)
 
-    `squares` has an array for each leaf, which may have been summed already.
+
+def _join_small_leaves(
+    leaves: Sequence[jax.Array],
+    counts: Sequence[int],
+    needs_gradient: Sequence[bool] | None,
+) -> tuple[list[jax.Array], list[int]]:
+    """Joins the small leaves that have equally many shards, as `counts` gives them.
+
+    Returns the resulting arrays, and the number of shards of each. Frozen leaves are
+    left out, so that their zeros take no memory.
     """
-    total, small = jnp.zeros(()), []
-    for index, x in enumerate(squares):
-        # A mean over n shards is their sum divided by n, which this factor undoes.
-        sizes = (axis.wire.size for axis in sharding_axes if index in axis.leaf_indices)
-        if 1 < x.size <= _MAX_JOINED_SIZE and is_traced_for_one_cpu():
-            small.append(math.prod(sizes) * x.ravel())
-        else:
-            total += math.prod(sizes) * jnp.sum(x)
-    if small:
-        # Without the barrier, XLA would split this into a sum for each leaf again.
-        total += jnp.sum(jax.lax.optimization_barrier(jnp.concatenate(small)))
-    return total
+    groups = defaultdict(list)
+    for index, (leaf, count) in enumerate(zip(leaves, counts, strict=True)):
+        if needs_gradient is None or needs_gradient[index]:
+            groups[count, index if leaf.size > _MAX_JOINED_SIZE else None].append(leaf)
+    joined = (jnp.concatenate(x, axis=None) if x[1:] else x[0] for x in groups.values())
+    # Without the barrier, XLA would split a sum into one for each leaf again. It would
+    # also store a leaf's squares, to share them with an optimizer such as Adam.
+    return [*map(jax.lax.optimization_barrier, joined)], [count for count, _ in groups]
 
 
 def clip_as_planned(

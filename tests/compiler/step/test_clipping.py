@@ -11,7 +11,8 @@ import pytest
 
 import diamond
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.clipping import with_clipping
+from diamond.compiler.step.clipping import GradientNotes, with_clipping
+from diamond.compiler.step.task import SQUARED_NORM
 from diamond.dsl.vocabulary import (
     Call,
     Expert,
@@ -123,3 +124,17 @@ def test_alone_it_is_what_optax_does() -> None:
         clipped, _ = with_clipping(optax.identity(), most, ()).update(gradients, ())
         for one, other in zip(clipped, expected, strict=True):
             np.testing.assert_allclose(one, other, rtol=1e-15)
+
+
+def test_the_logged_norm_squares_small_leaves_at_once() -> None:
+    def measure(gradients):
+        notes = GradientNotes(measures_norm=True)
+        with_clipping(optax.identity(), None, ()).update(gradients, (), notes=notes)
+        return notes.metrics[SQUARED_NORM]
+
+    def count_products(num_leaves):
+        gradients = [np.full((2, 3), 2.0), np.ones(2**16), *[np.ones(5)] * num_leaves]
+        assert jax.jit(measure)(gradients) == 24 + 2**16 + 5 * num_leaves
+        return str(jax.make_jaxpr(measure)(gradients)).count(" mul ")
+
+    assert count_products(1) == count_products(9)
