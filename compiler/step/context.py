@@ -201,7 +201,9 @@ def make_sharded_model(
     return make_model(
         tuple(axis for axis in plan.axes if axis not in hidden),
         plan.tensors,
-        task,
+        # Equal models share a trace, and the gradient is the same with or without a log
+        # of its norm. A run's step can thus reuse what planning has traced.
+        task._replace(measures_norm=False),
         num_microbatches=plan.accumulate,
         remat=plan.remat,
         precision=plan.precision,

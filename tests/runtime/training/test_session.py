@@ -6,7 +6,10 @@ from pathlib import Path
 import jax
 import pytest
 
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.overlapped import OverlappedExecutables
+from diamond.compiler.step.replica_gradient import ShardedModel
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Axis,
     Digits,
@@ -47,3 +50,20 @@ def test_twins_stand_by_where_nothing_can_overlap(name) -> None:
     assert program.plan is session.plan  # making it takes as long as tracing a step
     assert isinstance(program.executables, OverlappedExecutables) == (name == "able")
     assert list(program.mesh.devices.flat) == jax.devices()[:2]
+
+
+def test_a_step_reuses_the_gradient_that_its_plan_has_traced(tmp_path, monkeypatch):
+    traces, trace = [], ShardedModel._value_and_grad
+
+    def record(*arguments):
+        traces.append(None)
+        return trace(*arguments)
+
+    monkeypatch.setattr(ShardedModel, "_value_and_grad", record)
+    scheme, _ = load_text(
+        "model mlp {}\ndata digits {}\nmesh { a = 2 }\nparallelism { zero over a }"
+    )
+    session = open_session(scheme, tmp_path)
+    [due] = list_step_variants(session.plan)
+    session.program.executables.trace_step(due)
+    assert len(traces) == 1
