@@ -15,6 +15,8 @@ import numpy as np
 
 # Below this many values in either operand, the transposition costs what it saves.
 MIN_VALUES = 2**15
+# For a stack of matrices, such as those of experts, it pays from half that size.
+MIN_STACKED_VALUES = 2**14
 # A matrix is transposed in strips of this many columns, which stay in the cache.
 _STRIP_WIDTH = 16
 
@@ -32,8 +34,10 @@ def find_faster_product(
     start, end = len(batched), len(batched) + len(summed)
     leading = list(range(end))
     is_over_rows = [*batched, *summed] == leading == [*other_batched, *other_summed]
+    is_stack = math.prod(operands[0].shape[:start]) > 1
+    min_values = MIN_STACKED_VALUES if is_stack else MIN_VALUES
     if not (summed and is_over_rows) or any(
-        x.dtype != np.float32 or math.prod(x.shape[start:]) < MIN_VALUES
+        x.dtype != np.float32 or math.prod(x.shape[start:]) < min_values
         for x in operands
     ):
         return None

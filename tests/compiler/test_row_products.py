@@ -21,6 +21,7 @@ def make_operands(*shapes, dtype="float32"):
         ([(1024, 32), (1024, 48)], (0,), ()),
         ([(8, 128, 3, 16), (8, 128, 35)], (0, 1), ()),
         ([(2, 1024, 35), (2, 1024, 40)], (1,), (0,)),
+        ([(2, 320, 64), (2, 320, 256)], (1,), (0,)),
     ],
 )
 def test_the_product_is_that_of_dot_general(shapes, summed, batched):
