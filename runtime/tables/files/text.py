@@ -224,7 +224,7 @@ def split_cells(part: Part, numbers: Collection[str] = ()) -> pa.Table:
                 delimiter=dialect.separator,
                 quote_char=has_quotes and '"',
                 escape_char=dialect.quotes == "backslash" and "\\",
-                # Allowing them costs a further pass over the text.
+                # Allowing line breaks in values costs a further pass over the text.
                 newlines_in_values=has_quotes or dialect.quotes == "backslash",
                 ignore_empty_lines=dialect.separator != UNSPLIT,
                 invalid_row_handler=skip_blank,

@@ -28,7 +28,8 @@ def test_a_row_of_totals_without_a_label(tmp_path, monkeypatch, is_converted):
     notes = list_notes(tmp_path, ROWS + "1,10.5,1\n")
     assert "a.csv, line 6: `x` is the sum of the rows above" in notes
     # In `a`, an ordinary value happens to be the sum.
-    assert "warning" not in list_notes(tmp_path, ROWS + "1,11.25,1\n")
+    (other := tmp_path / "other").mkdir()
+    assert "warning" not in list_notes(other, ROWS + "1,11.25,1\n")
 
 
 def test_open_data_warns(tmp_path):
