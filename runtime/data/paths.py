@@ -10,7 +10,7 @@ import fnmatch
 import hashlib
 import json
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,18 +45,24 @@ def make_cache_dir(root: Path) -> Path:
     return cache_dir
 
 
-def restrict_access(cache_dir: Path, sources: Iterable[Path]) -> None:
-    """Closes a cache to the users who may not read all files that it gets copies of."""
-    # Another user may own the cache, and some file systems have no modes.
+def restrict_access(copy: Path, sources: Sequence[Path]) -> None:
+    """Closes a cached file or folder to the users who may not read all its sources."""
+    # The copy may be missing or another user's, and some file systems have no modes.
     with contextlib.suppress(OSError):
-        cache, denied = cache_dir.stat(), 0
-        for source in map(Path.stat, sources):
-            if not source.st_mode & stat.S_IROTH:
+        own, denied = copy.stat(), 0
+        folders = {source.resolve().parent for source in sources}
+        folders |= {parent for folder in folders for parent in folder.parents}
+        # A folder that also contains the copy guards it already.
+        for path in (*sources, *folders.difference(copy.resolve().parents)):
+            status = path.stat()
+            needed = 0o011 if stat.S_ISDIR(status.st_mode) else 0o044  # Enter, or read.
+            granted = status.st_mode & needed
+            if not granted & stat.S_IRWXO:
                 denied |= stat.S_IRWXO
-                if not source.st_mode & stat.S_IRGRP or source.st_gid != cache.st_gid:
+                if not granted & stat.S_IRWXG or status.st_gid != own.st_gid:
                     denied |= stat.S_IRWXG
-        if cache.st_mode & denied:
-            cache_dir.chmod(stat.S_IMODE(cache.st_mode) & ~denied)
+        if own.st_mode & denied:
+            copy.chmod(stat.S_IMODE(own.st_mode) & ~denied)
 
 
 def make_cache_key(identity: bytes) -> str:

@@ -165,6 +165,9 @@ def load_shards(
     ]
     with as_data_error("the data cannot be read"):
         jobs = [_Job(group, encoder, root) for group in _group_files(inputs)]
+    sources = [item for item in inputs if isinstance(item, Path)]
+    for folder in folders:
+        cache.restrict_access(folder, sources)
     if pending := [job for job in jobs if not any(map(job.find, folders))]:
         with contextlib.suppress(OSError):
             files.make_directory(cache.make_cache_dir(root) / "tokens")
@@ -173,8 +176,7 @@ def load_shards(
         hint = "it is needed to keep the tokens"
         with as_data_error(f"{folder} cannot be written", hint=hint):
             files.make_directory(folder)
-            sources = (item for item in inputs if isinstance(item, Path))
-            cache.restrict_access(folder.parent, sources)
+            cache.restrict_access(folder, sources)
             files.remove_partials(folder)
             with stale.report_stale_tokens(folder, log):
                 _run_jobs(pending, folder, log)

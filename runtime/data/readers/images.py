@@ -238,13 +238,14 @@ def _decode_cached(
     key = make_cache_key(repr((version, form, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
-        restrict_access(make_cache_dir(root), paths)
+        make_cache_dir(root)
         # Other processes wait for this claim. The file is opened only afterwards, since
         # NFS would otherwise not show what they have written.
         with files.hold_claim(path.parent, key):
             flags = os.O_RDWR | os.O_CREAT
             descriptor = files.open_regular(path.parent, path.name, flags)
             with os.fdopen(descriptor, "r+b") as file:
+                restrict_access(path, paths)
                 # A claim expires if its process is suspended, but this lock does not.
                 files.try_flock(descriptor)
                 _append_missing_images(file, paths, framing, dtype, options)

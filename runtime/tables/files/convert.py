@@ -102,8 +102,9 @@ def open_text(
         "Parquet"
     )
     with as_data_error(f"{path} cannot be converted in {parts_dir}", hint=hint):
-        restrict_access(make_cache_dir(cache_root), [path])
+        make_cache_dir(cache_root)
         files.make_directory(parts_dir)
+        restrict_access(parts_dir, [path])
         with files.lock_directory(parts_dir):
             index = f"{make_cache_key(repr(hints).encode())}.json"
             with contextlib.suppress(OSError, ValueError, TypeError, pa.ArrowException):

@@ -23,23 +23,36 @@ TERMS = {
 @pytest.fixture
 def root(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "MAX_UNCACHED_BYTES", 0)
+    umask = os.umask(0o022)
     (tmp_path / "t.csv").write_text("x,y\n" + "0.5,0\n0.25,1\n" * 9)
     (tmp_path / "t.jsonl").write_text('{"text": "some words"}\n' * 999)
     for name in "ab":
         (tmp_path / "photos" / name).mkdir(parents=True)
         Image.new("L", (2, 2)).save(tmp_path / "photos" / name / "0.png")
-        (tmp_path / "photos" / name / "0.png").chmod(0o644)
-    return tmp_path
+    yield tmp_path
+    os.umask(umask)
+
+
+def find_readers(root, name):
+    """Opens the data, and returns the group's and the others' bit to read its copy."""
+    open_data(TERMS[name], ReadOptions(root, model=Transformer(context=8)))
+    [copy] = (x for x in root.rglob("*") if x.suffix in (".arrow", ".tokens", ".npy"))
+    return copy.stat().st_mode & copy.parent.stat().st_mode & 0o044
 
 
 @pytest.mark.parametrize("name", TERMS)
-@pytest.mark.parametrize("modes", [(0o644, 0o775), (0o640, 0o770), (0o600, 0o700)])
+@pytest.mark.parametrize("modes", [(0o644, 0o640, 0o600), (0o600,)])
 def test_who_may_not_read_a_file_may_not_read_its_copy(root, name, modes):
-    (root / name).chmod(modes[0])
-    (root / ".diamond").mkdir()
-    (root / ".diamond").chmod(0o775)
-    open_data(TERMS[name], ReadOptions(root, model=Transformer(context=8)))
-    assert (root / ".diamond").stat().st_mode & 0o777 == modes[1]
+    for mode in modes:
+        (root / name).chmod(mode)
+        assert find_readers(root, name) == mode & 0o044
+    # Colleagues still need the cache for other files.
+    assert (root / ".diamond").stat().st_mode & 0o777 == 0o755
+
+
+def test_the_files_of_a_private_folder_get_a_private_copy(root):
+    (root / "photos").chmod(0o700)
+    assert find_readers(root, "photos/b/0.png") == 0
 
 
 def test_the_copy_of_a_changed_table_is_named_until_it_is_deleted(root):
