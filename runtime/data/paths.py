@@ -49,8 +49,13 @@ def restrict_access(copy: Path, sources: Sequence[Path]) -> None:
     """Closes a cached file or folder to the users who may not read all its sources."""
     # The copy may be missing or another user's, and some file systems have no modes.
     with contextlib.suppress(OSError):
+        # An untrusted scheme's folder may come with a link to anywhere as its cache.
+        if copy.is_symlink() or copy.parent.is_symlink():
+            return
         own, denied = copy.stat(), 0
-        folders = {source.resolve().parent for source in sources}
+        # Resolving is slow, and a million images share a few folders.
+        folders = {(x.resolve() if x.is_symlink() else x).parent for x in sources}
+        folders = {folder.resolve() for folder in folders}
         folders |= {parent for folder in folders for parent in folder.parents}
         # A folder that also contains the copy guards it already.
         for path in (*sources, *folders.difference(copy.resolve().parents)):

@@ -11,6 +11,7 @@ from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.paths import restrict_access
 from diamond.runtime.tables.files import source
 
 TERMS = {
@@ -53,6 +54,16 @@ def test_who_may_not_read_a_file_may_not_read_its_copy(root, name, modes):
 def test_the_files_of_a_private_folder_get_a_private_copy(root):
     (root / "photos").chmod(0o700)
     assert find_readers(root, "photos/b/0.png") == 0
+
+
+@pytest.mark.parametrize("link", [".diamond", ".diamond/tokens"])
+def test_a_link_in_the_cache_changes_no_mode_elsewhere(root, link):
+    (other := root / "other/.diamond/tokens").mkdir(parents=True)
+    (root / link).parent.mkdir(exist_ok=True)
+    (root / link).symlink_to(root / "other" / link)
+    (root / "t.jsonl").chmod(0o600)
+    restrict_access(root / ".diamond/tokens", [root / "t.jsonl"])
+    assert other.stat().st_mode & 0o777 == 0o755
 
 
 def test_the_copy_of_a_changed_table_is_named_until_it_is_deleted(root):
