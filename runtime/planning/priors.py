@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Local,
     NoCompression,
     ParameterServer,
+    PowerSgd,
     Replicas,
     Scheme,
     Text,
@@ -44,6 +45,11 @@ TRANSFER, TRANSFER_PER_DOUBT = 0.5, 0.15
 NOISE, NOISE_PER_DOUBT = 0.03, 0.02
 # In a run of fewer rounds, much depends on where the last one falls.
 FEW_ROUNDS = 4
+# The transformer of the trials has this width.
+TRIAL_WIDTH = 32
+# The cost of a rank was checked up to this width. It is not extrapolated, since
+# `plan --write` lengthens a run by the penalty.
+MAX_CHECKED_WIDTH = 128
 
 
 class Penalty(NamedTuple):
@@ -97,7 +103,43 @@ def estimate_penalty(scheme: Scheme) -> Penalty:
         >>> estimate_penalty(Scheme("alone")).factor
         1.0
     """
-    return add_pipeline_penalty(scheme, _estimate_exchanges(scheme))
+    penalty = add_width_penalty(scheme, _estimate_exchanges(scheme))
+    return add_pipeline_penalty(scheme, penalty)
+
+
+def add_width_penalty(scheme: Scheme, penalty: Penalty) -> Penalty:
+    """Carries a penalty that was found at `TRIAL_WIDTH` over to a wider transformer.
+
+    Bits and densities keep the same share of a gradient at any width, but the rank of
+    `powersgd` does not. So rank 4 at four times the width counts as rank 1 did. An MLP
+    on the digits shows no such loss. Adapters are left out too, since their matrices
+    have one short side at any width.
+    """
+    model = scheme.model
+    if not isinstance(model, Transformer) or scheme.train.adapt is not None:
+        return penalty
+    width = min(model.width, MAX_CHECKED_WIDTH)
+    table, excess = _make_table("text"), 0.0
+    for _, block in iter_lossy_exchanges(scheme):
+        if isinstance(block.compression, PowerSgd):
+            narrow, wide = (
+                table.estimate_codec(block.compression, block.consistency, scale)
+                for scale in (1.0, TRIAL_WIDTH / width)
+            )
+            if narrow is not None and wide is not None:
+                excess += wide.excess - narrow.excess
+    if excess <= 0:
+        return penalty
+    basis = f"{penalty.basis}; the rank's cost is estimated for a width of {width}"
+    if width < model.width:
+        basis += f", though the model has {model.width:,}"
+    # Large models may need less than a proportional rank, so the lower limit stays.
+    return Penalty(
+        penalty.factor * math.exp(excess),
+        penalty.low,
+        penalty.high * math.exp(excess * (1 + TRANSFER)),
+        basis,
+    )
 
 
 def add_pipeline_penalty(scheme: Scheme, penalty: Penalty) -> Penalty:

@@ -156,8 +156,13 @@ class Table:
         ]
         return _lift(interpolate(points, rule.every)) if points else None
 
-    def estimate_codec(self, codec: Any, rule: Any) -> Estimate | None:
-        """Returns what a codec adds to a rule's excess, or None if it is unknown."""
+    def estimate_codec(
+        self, codec: Any, rule: Any, scale: float = 1.0
+    ) -> Estimate | None:
+        """Returns what a codec adds to a rule's excess, or None if it is unknown.
+
+        `scale` multiplies the codec's numbers, so a rank can count as less than 1.
+        """
         if isinstance(codec, NoCompression):
             return Estimate(0.0)
         family = _find_codec_family(codec)
@@ -178,16 +183,16 @@ class Table:
         period = _get_period(rule)
         excess, doubts = _blend(periods, period)
         for name in _list_numbers(codec):
-            if getattr(codec, name) != getattr(base, name):
-                change = _estimate_change(rows, name, base, codec)
+            if (value := scale * getattr(codec, name)) != getattr(base, name):
+                change = _estimate_change(rows, name, base, value)
                 excess, doubts = excess + change.excess, doubts + change.doubts
         return _lift(Estimate(excess, doubts + distance))
 
 
 def _estimate_change(
-    rows: Sequence[tuple[Trial, float]], name: str, base: Any, codec: Any
+    rows: Sequence[tuple[Trial, float]], name: str, base: Any, value: float
 ) -> Estimate:
-    """Returns what a codec's number `name` adds, compared with that of `base`."""
+    """Returns what the codec `base` adds if its number `name` becomes `value`."""
     # The curve rises as the number, and with it the size of a message, falls.
     curves: dict[object, list[tuple[float, float]]] = {}
     for trial, residual in rows:
@@ -195,7 +200,7 @@ def _estimate_change(
             point = 1 / getattr(trial.codec, name), residual
             curves.setdefault(trial.rule, []).append(point)
     points = max(curves.values(), key=len)
-    old, new = (interpolate(points, 1 / getattr(x, name)) for x in (base, codec))
+    old, new = (interpolate(points, 1 / x) for x in (getattr(base, name), value))
     return Estimate(new.excess - old.excess, new.doubts)
 
 

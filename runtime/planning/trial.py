@@ -43,8 +43,10 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning.priors import (
     EXACT,
     NOISE,
+    TRIAL_WIDTH,
     Penalty,
     add_pipeline_penalty,
+    add_width_penalty,
     iter_lossy_exchanges,
 )
 from diamond.runtime.planning.priors_table import LEAST_EXCESS, MAX_RATIO
@@ -62,7 +64,7 @@ MAX_PARAMETERS = 2_000_000
 # The copy trains for `MIN_ROUNDS` of its longest period, within these limits.
 MIN_STEPS, MAX_STEPS, MIN_ROUNDS = 144, 1024, 4
 WARMUP = 10
-WIDTH, CONTEXT = 32, 32
+WIDTH, CONTEXT = TRIAL_WIDTH, 32
 MAX_SEQUENCES, MAX_EXAMPLES = 32, 128
 MAX_ADAM_RATE = 6e-3
 # A gain over synchronous training counts only if this many seeds all show this much.
@@ -304,4 +306,6 @@ def _summarize(ratios: Sequence[float], scheme: Scheme, copy: Scheme) -> Penalty
         basis += f", {kept} of {own} members"
     # The range of one or two seeds says little.
     low, high = min(*ratios, factor / (1 + NOISE)), max(*ratios, factor * (1 + NOISE))
-    return Penalty(factor, low, high, basis)
+    penalty = Penalty(factor, low, high, basis)
+    # The copy of a pretrained model keeps its width, so nothing needs carrying over.
+    return penalty if scheme.train.pretrained else add_width_penalty(scheme, penalty)

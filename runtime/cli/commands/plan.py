@@ -114,7 +114,8 @@ def plan(
 
     --measure trains on one device, with a small batch and a constant learning rate. A
     pretrained or plugin model is not made smaller, and a copy of more than 2 million
-    parameters is refused.
+    parameters is refused. A rank of `powersgd` costs more in a wide transformer than in
+    its narrow copy, and that difference is estimated.
 
     For `consistency`, the candidates are `synchronous`, `pipelined(delay = 1)`, and
     `local` with periods from 2 to 512, with or without a `delay`. For `compression`,

@@ -105,6 +105,21 @@ def test_local_steps_cost_less_with_sgd_and_with_fewer_members():
     assert 1 < others[1] < others[0] < usual
 
 
+def test_a_rank_counts_as_its_share_of_a_transformers_width():
+    def at(width, rank, *changes):
+        clauses = f"compression = powersgd(rank = {rank})"
+        return estimate(clauses, f"model.width={width}", *changes)
+
+    assert at(128, 4).factor == pytest.approx(at(32, 1).factor)
+    assert at(128, 16).factor == pytest.approx(at(32, 4).factor)
+    wide = at(4096, 4)
+    assert at(4096, 16).factor < wide.factor == at(128, 4).factor < wide.high
+    assert "a width of 128, though the model has 4,096" in wide.basis
+    assert "width" not in at(32, 4).basis
+    # An adapter's matrices have one short side at any width.
+    assert at(4096, 4, "train.adapt=lora") == at(32, 4)
+
+
 def test_skewed_data_raises_only_the_upper_limit():
     task = "model mlp { }; data digits { }; mesh { site = 4 }\n"
     even, skewed = (

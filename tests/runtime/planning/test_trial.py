@@ -9,7 +9,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Axis
 from diamond.runtime.failures import InvalidSchemeError, RunError
 from diamond.runtime.planning import trial
-from diamond.runtime.planning.priors import EXACT
+from diamond.runtime.planning.priors import EXACT, estimate_penalty
 from diamond.runtime.planning.step_ratio import choose_goal
 from diamond.runtime.planning.trial import measure_penalties, shrink_scheme
 
@@ -97,6 +97,20 @@ def test_a_model_that_stays_large_is_refused(monkeypatch):
     scheme = load(TINY, "replicas.site.compression=int8")
     with pytest.raises(InvalidSchemeError, match="smaller than 650"):
         measure_penalties([scheme], Path(), seeds=1)
+
+
+def test_a_rank_that_suits_the_narrow_copy_costs_more_at_the_full_width(monkeypatch):
+    text = """
+    model transformer { }; data text { }; mesh { site = 2 }
+    replicas over site { compression = powersgd(rank = 4) }
+    """
+    monkeypatch.setattr(trial, "_count_parameters", lambda *_: 1)
+    monkeypatch.setattr(trial, "find_goal", lambda *_: (144, 2.0))
+    monkeypatch.setattr(trial, "measure_ratio", lambda *_: 1.1)
+    schemes = [load(text, f"model.width={width}") for width in (32, 128)]
+    narrow, wide = (measure_penalties([x], Path(), seeds=1)[0].factor for x in schemes)
+    growth = estimate_penalty(schemes[1]).factor / estimate_penalty(schemes[0]).factor
+    assert narrow == pytest.approx(1.1) and 2 < wide == pytest.approx(1.1 * growth)
 
 
 def test_parties_are_refused_by_name():
