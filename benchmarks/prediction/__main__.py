@@ -4,7 +4,8 @@
 
 All predictions are written to the file before the first scheme runs. The command then
 measures what the file lacks, and prints the errors. No draw is dropped. The cost model
-was developed on seeds 0 to 2, so only later seeds test it.
+was developed on seeds 0 to 2, so only later seeds test it. In `docs/costs.jsonl`, the
+predictions are newer than the timings: `predict` made them from the stored machine.
 
 The predictions are told that four hosts share two cores, and what the threads cost that
 delay the frames. Those threads limit all hosts together to 40 Mbit/s.
