@@ -355,7 +355,7 @@ replicas over host { }
 """
 
 
-def started_on_hosts(tmp_path, text, write_data):
+def started_on_hosts(tmp_path, text, write_data, main=("-m", "diamond.runtime.cli")):
     """Starts two processes, each in a folder with data of its own."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -365,7 +365,7 @@ def started_on_hosts(tmp_path, text, write_data):
         host = tmp_path / f"host{rank}"
         host.mkdir()
         write_data(host, rank)
-        command = [sys.executable, "-m", "diamond.runtime.cli", "run"]
+        command = [sys.executable, *main, "run"]
         command += [str(scheme_in(host, text)), "--out", str(tmp_path / "run")]
         command += ["--coordinator", address, "--num-processes", "2"]
         command += ["--process-id", str(rank), "--interface", "lo"]
@@ -393,6 +393,21 @@ def test_hosts_with_other_data_are_refused_before_the_first_step(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+# A process can catch up with its peers only on batches that it has read ahead. On a
+# busy machine, tiny steps outrun the reader, so here each step waits for it.
+READING_AHEAD = """
+import runpy, time
+from diamond.runtime.data.prefetch import DEFAULT_DEPTH, Prefetcher
+def read(self, original=Prefetcher._read):
+    for batch in original(self):
+        while not self.error and self._items.qsize() < DEFAULT_DEPTH:
+            time.sleep(0.001)
+        yield batch
+Prefetcher._read = read
+runpy.run_module("diamond.runtime.cli", run_name="__main__")
+"""
+
+
 @pytest.mark.slow
 def test_data_that_one_host_loses_end_all_with_the_same_step_saved(tmp_path):
     def write(host, rank):
@@ -403,12 +418,12 @@ def test_data_that_one_host_loses_end_all_with_the_same_step_saved(tmp_path):
     files = 'file = "x.npy"; targets = "y.npy"'
     text = ARRAYS.replace('file = "rows.npz"', files)
     text = text.replace("steps = 4", "steps = 100_000; checkpoint = 20")
-    pair = started_on_hosts(tmp_path, text, write)
+    pair = started_on_hosts(tmp_path, text, write, ("-c", READING_AHEAD))
     wait_for_step(pair[0], tmp_path / "run", 20)
     os.truncate(tmp_path / "host1" / "x.npy", 30_000_000)
     assert (tmp_path / "host1" / "x.npy").stat().st_size == 30_000_000
     errors = [process.communicate(timeout=240)[1] for process in pair]
-    assert [process.returncode for process in pair] == [3, 3]
+    assert [process.returncode for process in pair] == [3, 3], errors
     step = CheckpointStore(tmp_path / "run" / "checkpoints").latest_step()
     assert all(f"the checkpoint of step {step} is kept" in each for each in errors)
     assert "x.npy was truncated" in errors[1]

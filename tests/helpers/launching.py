@@ -83,7 +83,7 @@ def is_there(pid):
         return (
             Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
         )
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # It may end during the read.
         return False
 
 
