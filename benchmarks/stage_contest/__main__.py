@@ -22,12 +22,17 @@ the rivals wait a round trip for each. Some favours the rivals. Diamond's messag
 the delay twice, it sends the tokens, it is tuned without its codec, and its width and
 microbatches are chosen by `explain` and not by a clock.
 
+The ratios depend on the processor. At 2 Mbit/s, Diamond's hosts keep the cores busy,
+whereas the rivals also wait for their links, so a faster processor gains Diamond more.
+
 The target is reached so early that the last stage does most of the learning. The
 narrowest boundary that was offered thus won for both, and a narrower one might do
 better still. A lower target would ask more of the boundaries.
 
 Results are kept in `docs/stage_contest.jsonl`, and what is there is not measured again:
-delete its lines to measure anew. The commands that time need a quiet machine.
+delete its lines to measure anew. The commands that time need a quiet machine. On
+another processor, delete the estimates and paces too, since they choose the schedules.
+The plain pipeline's paces may stay, because its links set them.
 """
 
 import argparse
