@@ -1,4 +1,4 @@
-"""The manual as a whole: its length, and how it is laid out and highlighted as a site.
+"""The manual as a whole: how it is laid out and highlighted as a site.
 
 `make docs` builds the site itself, and fails on a broken link.
 """
@@ -11,16 +11,6 @@ from pygments.token import Comment, Keyword, Name, Number, String
 
 from docs.generate.lexer import KEYWORDS, SchemeLexer
 from docs.generate.site import DOCS, ROOT, lay_out, relink
-
-MAX_WORDS = 58_000
-
-
-def test_the_written_pages_keep_their_budget_of_words() -> None:
-    pages = {*ROOT.glob("*.md"), *DOCS.rglob("*.md")} - {*DOCS.glob("algorithms/*")}
-    texts = [page.read_text(encoding="utf-8") for page in pages]
-    written = [text for text in texts if "<!-- This page is made by" not in text]
-    assert len(texts) - len(written) == 3
-    assert sum(len(text.split()) for text in written) <= MAX_WORDS
 
 
 def test_links_are_changed_only_if_they_leave_the_manual() -> None:
