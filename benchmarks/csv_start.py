@@ -20,7 +20,7 @@ from benchmarks.interleave import compared
 from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import CACHE_DIR
+from diamond.runtime.storage.caches.rule import CACHE_DIR
 
 
 def write_table(path: Path, num_rows: int, *, is_quoted: bool) -> None:

@@ -22,7 +22,8 @@ VARIABLES = {
     "those that were used longest ago, and a damaged one is compiled again. With 0, or "
     "under 0.001, nothing is stored or deleted.",
     "DIAMOND_ATTENTION": "`blockwise` turns the fused kernels of attention off.",
-    "XDG_CACHE_HOME": "Holds the caches, in `diamondc/`; by default `~/.cache`.",
+    "XDG_CACHE_HOME": "Holds the [caches](caches.md), in `diamondc/`; by default "
+    "`~/.cache`.",
     "NO_COLOR": "If set, output has no colours.",
     "FORCE_COLOR": "If set, output has colours even outside a terminal.",
     "JAX_PLATFORMS": "`cpu` keeps a run off the accelerators.",

@@ -121,11 +121,10 @@ class Text(Term):
     added to them. Without a `tokenizer`, their largest token decides the size of the
     vocabulary, and the model cannot `sample`.
 
-    Other files are tokenized once, into `.diamond/tokens/` beside the scheme, or into
-    your cache directory if that cannot be written. A token takes 2 bytes there, or 4 in
-    a vocabulary of more than 65,536. Hosts that share the directory share the work, and
-    it may be deleted when no run is using it. From a bucket, each host downloads and
-    tokenizes the whole corpus, unless `XDG_CACHE_HOME` names a disk that they share.
+    Other files are tokenized once, into a cache that `diamondc cache` lists and clears.
+    A token takes 2 bytes there, or 4 in a vocabulary of more than 65,536. Hosts that
+    share the cache share the work. From a bucket, each host downloads and tokenizes the
+    whole corpus, unless `XDG_CACHE_HOME` names a disk that they share.
 
     An epoch reads every window of `context` tokens once. Later epochs cut the windows
     at other places, and may leave out fewer than `context` tokens at the end of a
@@ -353,12 +352,12 @@ class Table(Term):
     is the follow-up. A policy's `columns` must list the two dates. A site's description
     can set `follow_up` for that site alone, and convert the days with a `divisor`.
 
-    CSV and other text files of more than 64 MiB in all are converted into `.diamond/`
-    beside the scheme, which Parquet does not need. A number with decimals usually takes
-    8 bytes there, and any other value up to 12 bytes more than its text. A file is
-    converted again after each change, and once more for `predict`, or for a later
-    scheme that leaves out such a column of numbers or reads it as names. The directory
-    may be deleted when no run is using it, but keep any `party*.json`.
+    CSV and other text files of more than 64 MiB in all are converted into a cache,
+    which Parquet does not need. A number with decimals usually takes 8 bytes there, and
+    any other value up to 12 bytes more than its text. A file is converted again after
+    each change, and once more for `predict`, or for a later scheme that leaves out such
+    a column of numbers or reads it as names. `diamondc cache` lists and clears the
+    copies.
 
     A table with more than 128 MiB of values is streamed in blocks. The evaluation of a
     streamed table uses at most 100,000 held-out rows. The evaluation of any table uses

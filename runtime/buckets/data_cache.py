@@ -32,14 +32,15 @@ from diamond.runtime.buckets.homes import find_copy
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import find_copies
+from diamond.runtime.storage.caches import marks, rule
 from diamond.runtime.system.background import map_in_background, repeat_in_background
 
 LIMIT_VARIABLE, DEFAULT_GIB = "DIAMONDC_DATA_CACHE_GIB", "50"
 REPORT_SECONDS = 10.0
 # Readers of data cache their results, such as tokenized text, in this subfolder of the
-# root (`data/paths.py`). A local file that the bucket lacks is normally deleted as
+# root (`storage/caches/`). A local file that the bucket lacks is normally deleted as
 # outdated, but the files in this subfolder are exempt.
-_CONVERTED = ".diamond/"
+_CONVERTED = f"{rule.CACHE_DIR}/"
 # These are the cache folders that this process uses. Each has a shared `flock` until
 # the process ends, which keeps other processes from deleting its files.
 _in_use: dict[Path, int] = {}
@@ -57,6 +58,7 @@ def download_root(location: Path, scheme: Scheme, note: Callable[[str], None]) -
     root = (top := find_copies() / f"data-{digest}") / location
     with wrap_os_errors(f"{find_copies()} cannot be written"):
         root.mkdir(parents=True, exist_ok=True)
+        marks.mark_in_use(top)
         with files.lock_directory(find_copies()):
             for path in _list_files(root):
                 own = path.relative_to(root).as_posix()
@@ -190,7 +192,8 @@ def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
     for other in sorted(top.parent.glob("data-*"), key=lambda x: x.stat().st_mtime_ns):
         is_idle = _is_idle(other)
         for path in _list_files(other):
-            if other == top and _CONVERTED in path.as_posix():
+            is_kept = other == top or path.match(rule.PARTY_FILES)
+            if is_kept and _CONVERTED in path.as_posix():
                 continue
             with contextlib.suppress(FileNotFoundError):
                 if is_idle and path not in wanted:
@@ -206,7 +209,7 @@ def _make_room(top: Path, wanted: set[Path], num_bytes: int) -> None:
     excess = needed + sum(spare.values()) - limit
     for path, size in spare.items():
         if excess > 0:
-            path.unlink()
+            path.unlink(missing_ok=True)
             excess -= size
     if top not in _in_use:
         _in_use[top] = os.open(top, os.O_RDONLY)

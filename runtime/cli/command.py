@@ -60,6 +60,7 @@ class LazyGroup(click.Group):
 
     PUBLIC_COMMANDS = (
         "audit",
+        "cache",
         "check",
         "cite",
         "compare",

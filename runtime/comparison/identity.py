@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from diamond.runtime.checkpoints.identity import describe_run
+from diamond.runtime.storage.caches.seals import read_checksum
 from diamond.runtime.system.plugin_errors import list_plugin_files
 from diamond.runtime.training.session import Session
 
@@ -68,7 +69,10 @@ def hash_files(paths: Iterable[Path]) -> str:
     digest = hashlib.sha256()
     for path in filter(Path.is_file, paths):
         status = path.stat()
-        if status.st_size > MAX_HASHED_BYTES:
+        if status.st_size > MAX_HASHED_BYTES and (checksum := read_checksum(path)):
+            # Images that are decoded again get another time, but are the same data.
+            digest.update(f"{status.st_size} {checksum}".encode())
+        elif status.st_size > MAX_HASHED_BYTES:
             digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
         else:
             with path.open("rb") as file:

@@ -28,7 +28,6 @@ from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.dataset import merge_dicts
 from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.paths import CACHE_DIR
 from diamond.runtime.data.python.user_arrays import FORMS, order_columns, read_forms
 from diamond.runtime.data.readers.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.failures import DataError, as_data_error
@@ -41,6 +40,7 @@ from diamond.runtime.inference.tree_inputs import (
     open_like_training,
     open_tree,
 )
+from diamond.runtime.storage.caches.rule import CACHE_DIR
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tables import description as described

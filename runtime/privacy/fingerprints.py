@@ -28,8 +28,9 @@ from diamond.runtime.data.dataset import (
     LogFn,
     merge_dicts,
 )
-from diamond.runtime.data.paths import load_cached, stat_file
 from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.storage.caches.entries import load_cached
+from diamond.runtime.storage.caches.rule import stamp_sources
 
 
 def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
@@ -86,13 +87,13 @@ def _digest_blocks(file: BlockChecksums, root: Path, log: LogFn) -> str:
     # already.
     if not isinstance(file, BlockFile):
         return hashlib.sha256(file.checksums.tobytes()).hexdigest()
-    version = str(file.path), *stat_file(file.path)
+    stamps = stamp_sources([file.path])
 
     def read_all() -> str:
-        size = format_bytes(version[1])
+        size = format_bytes(stamps[file.path].size)
         log(f"reading {size} of data once, so that the run can recognize it again")
         for block_index in range(len(file.checksums)):
             file.read(block_index)
         return hashlib.sha256(file.checksums.tobytes()).hexdigest()
 
-    return str(load_cached(root, ("checksums", version, file.block_bytes), read_all))
+    return str(load_cached(root, ("checksums", file.block_bytes), stamps, read_all))

@@ -10,5 +10,5 @@ are not theirs.
 `event_log.py`, `sites.py` and `masks.py` each handle particular files of a run.
 `bucket_paths.py` and `log_pieces.py` hold the little that all code must know of runs in
 a bucket, whose transfers are in `buckets/`. `program_cache.py` keeps the programs that
-commands compile.
+commands compile, and `caches/` has the rule that all caches follow.
 """

@@ -110,6 +110,14 @@ def test_json_keys(hold, call_json, copy_release):
     )
 
 
+def test_json_keys_of_caches(hold, call_json, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (tmp_path / "diamondc").mkdir()
+    (tmp_path / "diamondc/compare.jsonl").touch()
+    output = call_json("cache", str(tmp_path), "--format=json")
+    hold("json_of_caches", surface.list_keys("cache", output))
+
+
 def test_json_keys_of_features(hold, call_json, copy_release, copy_trials, tmp_path):
     """`serve`, `join` and `launch` print the keys of `run`."""
     commands = [

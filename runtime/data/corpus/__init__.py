@@ -6,7 +6,7 @@ Start with `open.py`, which goes through these steps:
    `encoder.py` turns them into tokens. `token_files.py` finds the tokens in files that
    another program has tokenized.
 2. `store.py` does that work once for each shard of the corpus, and keeps the result on
-   disk. `data chats` uses the same store. `stale.py` finds what it no longer needs.
+   disk. `data chats` uses the same store.
 3. `sequence.py` joins the stored pieces into one sequence, which is read on demand.
 4. `dataset.py` cuts windows from such sequences, in the order of `order.py`.
 

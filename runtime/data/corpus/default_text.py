@@ -8,9 +8,11 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.data.paths import CACHE_DIR, make_cache_dir, make_cache_key
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.storage.caches.entries import load_entry
+from diamond.runtime.storage.caches.rule import WRITE_HINT
+from diamond.runtime.storage.caches.seals import make_cache_key
 
 # The default corpus has this many bytes, few enough to load without noticeable delay.
 DEFAULT_CORPUS_BYTES = 8 * 2**20
@@ -39,14 +41,19 @@ def read_standard_library() -> Bytes:
 
 
 def save_standard_library(root: Path) -> Path:
-    """Returns a file with that text, which it writes to the cache under `root` once."""
+    """Returns a file with that text, which it writes to the cache for `root` once."""
     text = read_standard_library().tobytes()
-    path = root / CACHE_DIR / f"standard-library-{make_cache_key(text)}.txt"
-    hint = "it is needed to keep the tokens"
-    with as_data_error(f"{path.parent} cannot be written", hint=hint):
-        if not path.is_file():
-            files.write_atomic(make_cache_dir(root), path.name, text)
-    return path
+
+    def read(entry: Path) -> Path:
+        if files.read_regular(entry, "default.txt", len(text)) != text:
+            raise ValueError("the default text is damaged")
+        return entry / "default.txt"
+
+    def write(entry: Path) -> None:
+        files.write_atomic(entry, "default.txt", text)
+
+    with as_data_error("the default text cannot be cached", hint=WRITE_HINT):
+        return load_entry(root, "text", make_cache_key(text), {}, read, write)
 
 
 def _read_file(path: Path) -> Bytes:

@@ -11,8 +11,9 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.runtime.data.corpus.documents import Passage
 from diamond.runtime.data.corpus.store import Encoded, Tally, add_case
-from diamond.runtime.data.paths import find_file, make_cache_key
+from diamond.runtime.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.storage.caches.seals import make_cache_key
 
 BYTE_VOCAB_SIZE = 256
 # This number is part of the store's keys. Raise it whenever a change of the code gives

@@ -2,18 +2,19 @@
 
 A *shard* is one large file, or several small ones. Threads work on different shards,
 and so do all hosts that share the directory, since each claims a shard before it
-begins. A shard leaves these files in `.diamond/tokens/`:
+begins. A shard leaves these files in the folder `tokens/` of a cache:
 
     CONTENT-N.tokens   Its tokens, in pieces that are each written atomically.
     CONTENT.json       The `Record` of the pieces so far, from which a start that was
                        interrupted goes on.
     STAMPS.json        The complete record, which a later start finds without reading
                        the shard.
-    STAMPS.origin      Which files it had, so that `stale.py` can tell when they change.
+    STAMPS.origin      Which files it had, by which stale tokens are recognized.
 
 `CONTENT` is a digest of the shard's bytes and of the encoder's settings. `STAMPS` has
-the files' names, sizes and times in place of their bytes. A shard that was copied or
-renamed is thus read again to find its `CONTENT`, but is not tokenized again.
+the files' names and stamps in place of their bytes. A shard that was copied or
+renamed is thus read again to find its `CONTENT`, but is not tokenized again. For that
+reason, stale tokens are deleted only when the user asks for it.
 """
 
 import contextlib
@@ -24,7 +25,6 @@ import itertools
 import os
 import stat
 import threading
-import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -33,8 +33,6 @@ import numpy as np
 
 from diamond.compiler.cores import count_cores
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
-from diamond.runtime.data import paths as cache
-from diamond.runtime.data.corpus import stale
 from diamond.runtime.data.corpus.sequence import (
     Piece,
     Summary,
@@ -48,6 +46,7 @@ from diamond.runtime.data.readers.records import get_suffix
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import is_copy
+from diamond.runtime.storage.caches import inventory, marks, rule, seals
 from diamond.runtime.system.background import (
     map_in_background,
     repeat_in_background,
@@ -102,7 +101,7 @@ class Record:
     Attributes:
         digests: A digest of each file.
         pieces: For each piece, the fields of its `Summary`, and the time at which its
-            file was last modified when that summary was known to be right.
+            file had last changed when that summary was known to be right.
         tally: What the encoder has counted.
         lengths: The lengths of the documents, if the encoder tells them.
         is_complete: Whether no further piece follows.
@@ -159,27 +158,28 @@ def load_shards(
     Raises:
         DataError: If a file cannot be read or encoded, or the store not written.
     """
-    folders = [
-        root / cache.CACHE_DIR / "tokens",
-        files.find_cache_directory() / "tokens",
-    ]
+    folders = [place / "tokens" for place in rule.list_places(root)]
     with as_data_error("the data cannot be read"):
-        jobs = [_Job(group, encoder, root) for group in _group_files(inputs)]
+        stamps = rule.stamp_sources(
+            x if isinstance(x, Path) else x.path for x in inputs
+        )
+        jobs = [_Job(group, encoder, root, stamps) for group in _group_files(inputs)]
     sources = [item for item in inputs if isinstance(item, Path)]
-    for folder in folders:
-        cache.restrict_access(folder, sources)
-    if pending := [job for job in jobs if not any(map(job.find, folders))]:
-        with contextlib.suppress(OSError):
-            files.make_directory(cache.make_cache_dir(root) / "tokens")
-        # A corpus often lies on a disk that its readers may not write to.
-        folder = folders[0] if os.access(folders[0], os.W_OK) else folders[1]
-        hint = "it is needed to keep the tokens"
-        with as_data_error(f"{folder} cannot be written", hint=hint):
-            files.make_directory(folder)
-            cache.restrict_access(folder, sources)
-            files.remove_partials(folder)
-            with stale.report_stale_tokens(folder, log):
+    pending = jobs
+    for folder in filter(os.path.isdir, folders):
+        rule.restrict_access(folder, sources)
+        if pending:
+            marks.mark_in_use(folder)
+            pending = [job for job in pending if not job.find(folder)]
+    if pending:
+        with as_data_error("the tokens cannot be cached", hint=rule.WRITE_HINT):
+            folder = rule.make_entry(root, folders, sources)
+        with as_data_error(f"{folder} cannot be written", hint=rule.WRITE_HINT):
+            try:
                 _run_jobs(pending, folder, log)
+            finally:
+                # This comes last, as the work may find that files were only renamed.
+                inventory.warn_of_stale(folder.parent, log)
     return [job.shard for job in jobs]
 
 
@@ -249,7 +249,13 @@ class _Job:
 
     shard: Shard
 
-    def __init__(self, group: Piece | list[Path], encoder: Encoder, root: Path) -> None:
+    def __init__(
+        self,
+        group: Piece | list[Path],
+        encoder: Encoder,
+        root: Path,
+        stamps: dict[Path, rule.Stamp],
+    ) -> None:
         self._encoder, self.num_tokens, self.is_done = encoder, 0, False
         if isinstance(group, Piece):
             self.paths, self._own = [group.path], [group]
@@ -257,10 +263,10 @@ class _Job:
         else:
             self.paths, self._own = group, []
             self._settings = encoder.key, [*map(get_suffix, group)]
-        self._stamps = self._stat()
-        self.num_bytes = sum(stamp[0] for stamp in self._stamps)
+        self._stamps = {path: stamps[path] for path in self.paths}
+        self.num_bytes = sum(stamps[path].size for path in self.paths)
         names = [os.path.relpath(path, root) for path in self.paths]
-        self.key = self._make_key(names, self._stamps)
+        self.key = self._make_key(names, [*map(tuple, self._stamps.values())])
 
     def find(self, folder: Path) -> bool:
         """Takes the shard from the store if it is there, without reading any tokens."""
@@ -272,20 +278,14 @@ class _Job:
 
     def prepare(self, folder: Path, stop: threading.Event) -> None:
         """Reads the shard, and encodes the pieces that the store lacks."""
-        # A file that changes twice within one tick of the file system's clock keeps its
-        # times. Once that tick has passed, any further change shows in the stamps.
-        changed_ns = max(stamp[-1] for stamp in self._stamps)
-        tick = 0.02 if changed_ns % 10**9 else 2.0
-        time.sleep(min(max(changed_ns / 1e9 + tick - time.time(), 0), tick))
         if self._own:
             blocks = self._watch(TokenSequence(self._own).iter_blocks(), stop)
             summary = join_summaries(map(summarize, blocks))
             record = Record([f"{summary.checksum:016x}"], [[*summary, 0]])
         else:
             record = self._resume(folder)
-            stale.write_origin(
-                folder, self.key, self._make_key(record.digests), self.paths
-            )
+            content = self._make_key(record.digests)
+            rule.write_origin(folder / f"{self.key}.origin", content, self._stamps)
             skip = BATCHES_PER_PIECE * len(record.pieces)
             with contextlib.closing(
                 self._encoder.encode_files(self.paths, skip)
@@ -301,15 +301,15 @@ class _Job:
         record = _read_record(folder, self._make_key(empty.digests)) or empty
         pieces = self._list_pieces(folder, record)
         for piece, facts in zip(pieces, record.pieces, strict=True):
-            if (mtime_ns := _stat_piece(piece)) != facts[-1]:
+            if (ctime_ns := _stat_piece(piece)) != facts[-1]:
                 # The store may only have been copied, so the tokens decide.
-                blocks = TokenSequence([piece] if mtime_ns else []).iter_blocks()
+                blocks = TokenSequence([piece] if ctime_ns else []).iter_blocks()
                 if (
-                    not mtime_ns
+                    not ctime_ns
                     or [*join_summaries(map(summarize, blocks))] != facts[:-1]
                 ):
                     return empty
-                facts[-1] = mtime_ns
+                facts[-1] = ctime_ns
         self.num_tokens = record.summary.size
         return record
 
@@ -336,7 +336,7 @@ class _Job:
                 file.write(tokens.astype(self._encoder.dtype).tobytes())
                 summaries.append(summarize(tokens))
             self._check_unchanged()
-        record.pieces.append([*join_summaries(summaries), path.stat().st_mtime_ns])
+        record.pieces.append([*join_summaries(summaries), path.stat().st_ctime_ns])
         record.is_complete = len(summaries) < BATCHES_PER_PIECE
         self._write(folder, key, record)
 
@@ -352,8 +352,7 @@ class _Job:
 
     def _write(self, folder: Path, key: str, record: Record) -> None:
         self._check_unchanged()
-        with files.open_atomic(folder / f"{key}.json") as file:
-            file.write(cache.seal_json(vars(record)))
+        seals.write_sealed_json(folder / f"{key}.json", vars(record))
 
     def _finish(self, folder: Path, record: Record) -> None:
         tokens = TokenSequence(self._list_pieces(folder, record))
@@ -368,18 +367,14 @@ class _Job:
         ]
 
     def _make_key(self, *parts: object) -> str:
-        return cache.make_cache_key(ascii([FORMAT, self._settings, parts]).encode())
-
-    def _stat(self) -> list[tuple[int, int, int]]:
-        # A program can set back a file's time of modification, but not that of change.
-        statuses = (path.stat() for path in self.paths)
-        return [(x.st_size, x.st_mtime_ns, x.st_ctime_ns) for x in statuses]
+        return seals.make_cache_key(ascii([FORMAT, self._settings, parts]).encode())
 
     def _check_unchanged(self) -> None:
         with as_data_error("the data cannot be read"):
-            stamps = zip(self.paths, self._stamps, self._stat(), strict=True)
-        for path, before, now in stamps:
-            if before[:2] != now[:2]:
+            stamps = {path: rule.stamp_file(path) for path in self.paths}
+        for path, now in stamps.items():
+            # A new mode or hard link moves the time of change, and does no harm.
+            if now != self._stamps[path]._replace(ctime_ns=now.ctime_ns):
                 raise DataError(f"{path} has changed while it was read: start again")
 
 
@@ -389,16 +384,16 @@ def _digest_file(path: Path) -> str:
 
 
 def _stat_piece(piece: Piece) -> int | None:
-    """Returns when a stored piece was modified, or None if it is missing or cut."""
+    """Returns when a stored piece last changed, or None if it is missing or cut."""
     with contextlib.suppress(OSError):
         status = piece.path.lstat()
         is_whole = status.st_size == piece.size * piece.dtype.itemsize
         if is_whole and stat.S_ISREG(status.st_mode):
-            return status.st_mtime_ns
+            return status.st_ctime_ns
     return None
 
 
 def _read_record(folder: Path, key: str) -> Record | None:
-    with contextlib.suppress(OSError, ValueError, TypeError):
-        return Record(**cache.read_sealed_json(folder, f"{key}.json"))
+    with contextlib.suppress(*rule.READ_ERRORS):
+        return Record(**seals.read_sealed_json(folder / f"{key}.json"))
     return None

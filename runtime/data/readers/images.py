@@ -1,7 +1,7 @@
 """Reads images for classification, stored as one subdirectory per class.
 
 On first use, all images are decoded, resized and written to one `.npy` file in the
-`.diamond` cache directory. An interrupted conversion resumes after the last complete
+cache (`storage/caches/`). An interrupted conversion resumes after the last complete
 image. Augmentation runs on the host and depends only on the seed, the step and the row,
 so a resumed run sees identical batches.
 """
@@ -36,14 +36,7 @@ from diamond.runtime.data.dataset import (
     order_classes,
 )
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import (
-    CACHE_DIR,
-    MAX_EAGER_BYTES,
-    make_cache_dir,
-    make_cache_key,
-    restrict_access,
-    stat_file,
-)
+from diamond.runtime.data.paths import MAX_EAGER_BYTES
 from diamond.runtime.data.readers.image_folders import list_images
 from diamond.runtime.data.readers.pixels import (
     MAX_8_BITS,
@@ -57,11 +50,14 @@ from diamond.runtime.data.readers.pixels import (
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.storage.caches import rule, seals
+from diamond.runtime.storage.caches.entries import load_entry
 from diamond.runtime.system.notes import FIRST_RUN
 
 # This number is part of the cache's key, and must be raised whenever `decode_image`
 # changes its pixels.
 DECODER_VERSION = 3
+PIXELS_FILE = "pixels.npy"
 # The decoding threads get this many images at a time, which bounds memory use.
 DECODE_BATCH_SIZE = 256
 # The size and the bit depth of this many images are inspected at startup.
@@ -140,7 +136,7 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
     dtype = _probe_images(paths, framing, options)
-    pixels = _decode_cached(paths, framing, dtype, options)
+    pixels = _decode_cached(config, paths, framing, dtype, options)
     marker = old_formats.FORMAT_1_MARKER if rules.reads_raw_images else {}
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
@@ -227,28 +223,45 @@ def _probe_images(
 
 
 def _decode_cached(
-    paths: Sequence[Path], framing: Framing, dtype: np.dtype[Any], options: ReadOptions
+    config: Images,
+    paths: Sequence[Path],
+    framing: Framing,
+    dtype: np.dtype[Any],
+    options: ReadOptions,
 ) -> Pixels | BlockRows:
     """Decodes uncached images and returns all, `[images, height, width, channels]`."""
-    # Touching any image changes the key, so a stale cache file is never reused.
-    file_versions = [(str(path), *stat_file(path)) for path in paths]
-    root = options.root
     version = 1 if options.rules.reads_raw_images else DECODER_VERSION
-    form = framing.size if framing == Framing(framing.size) else framing
-    key = make_cache_key(repr((version, form, file_versions)).encode())
-    path = root / CACHE_DIR / f"{key}.npy"
-    with as_data_error(f"{path} cannot be written"):
-        make_cache_dir(root)
-        # Other processes wait for this claim. The file is opened only afterwards, since
-        # NFS would otherwise not show what they have written.
-        with files.hold_claim(path.parent, key):
-            flags = os.O_RDWR | os.O_CREAT
-            descriptor = files.open_regular(path.parent, path.name, flags)
-            with os.fdopen(descriptor, "r+b") as file:
-                restrict_access(path, paths)
-                # A claim expires if its process is suspended, but this lock does not.
-                files.try_flock(descriptor)
-                _append_missing_images(file, paths, framing, dtype, options)
+    held_out = config.held_out if isinstance(config.held_out, str) else None
+    purpose = version, framing, config.files, held_out
+
+    def read(entry: Path) -> Path:
+        path = entry / PIXELS_FILE
+        seals.check_seal(path, reads_all=path.stat().st_size <= MAX_EAGER_BYTES)
+        return path
+
+    def write(entry: Path) -> None:
+        path = entry / PIXELS_FILE
+        if seals.find_seal(path).exists():  # The file was complete, so it is damaged.
+            path.unlink(missing_ok=True)
+            seals.find_seal(path).unlink()
+        descriptor = files.open_regular(entry, path.name, os.O_RDWR | os.O_CREAT)
+        with os.fdopen(descriptor, "r+b") as file:
+            # The entry's claim expires if its process is suspended, but this lock does
+            # not.
+            files.try_flock(descriptor)
+            _append_missing_images(file, paths, framing, dtype, options)
+            file.flush()
+            files.sync(descriptor)
+        seals.seal_file(path)
+
+    with as_data_error("the images cannot be read"):
+        stamps = rule.stamp_sources(paths)
+    with as_data_error(
+        f"the images of `{config.files}` cannot be cached", hint=rule.WRITE_HINT
+    ):
+        path = load_entry(
+            options.root, "images", purpose, stamps, read, write, options.log
+        )
     array = np.lib.format.open_memmap(path, mode="r")
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES

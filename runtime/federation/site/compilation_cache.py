@@ -3,7 +3,8 @@
 The other sites may be waiting for it, and compiling can take minutes. The steps may
 hold constants from the site's data, so they do not go into the cache that other
 commands share (`storage/program_cache.py`). They get a folder for this run, which is
-deleted when the run ends.
+deleted when the run ends. If it never ends well, a later `join` deletes the folder once
+it is stale.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from diamond.runtime.storage.caches import inventory, marks
 from diamond.runtime.storage.files import find_cache_directory
 from diamond.runtime.storage.program_cache import allow_cache, keep_programs_in
 from diamond.runtime.system.notes import NoteFn
@@ -30,6 +32,11 @@ def keep_compiled(run_dir: Path, note: NoteFn) -> Iterator[None]:
     name = hashlib.sha256(bytes(run_dir.resolve())).hexdigest()[:16]
     folder = find_cache_directory() / "compiled" / name
     cache = keep_programs_in(folder, note)
+    if cache is not None:
+        marks.mark_in_use(folder)
+        with contextlib.suppress(OSError):  # Tidying up is not worth a failed start.
+            entries = inventory.list_entries(find_cache_directory(), ["compiled"])
+            inventory.delete_entries(entry for entry in entries if entry.is_stale)
     yield
     if cache is not None:
         shutil.rmtree(folder, ignore_errors=True)

@@ -27,13 +27,14 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint
 from diamond.runtime.data.old_formats import FORMAT_3_MARKER
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import find_file, find_files, make_cache_key
+from diamond.runtime.data.paths import find_file, find_files
 from diamond.runtime.data.sampling import Integers, make_permutation, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.files import Reading
 from diamond.runtime.hub.chats.template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.hub.imported.folder import find_folder
+from diamond.runtime.storage.caches.seals import make_cache_key
 from diamond.runtime.system.notes import as_warning
 
 SEPARATOR = -1

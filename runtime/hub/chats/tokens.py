@@ -21,11 +21,11 @@ from tokenizers import Tokenizer
 from diamond.runtime.data.corpus import store
 from diamond.runtime.data.corpus.sequence import join_sequences, join_summaries
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.paths import make_cache_key
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.files import Chat, Invalid, Reading, read_chats
 from diamond.runtime.hub.chats.template import ChatTemplate, Crash
+from diamond.runtime.storage.caches.seals import make_cache_key
 from diamond.runtime.system.notes import as_warning
 
 # This number is part of the store's keys. Raise it whenever a change of the code gives

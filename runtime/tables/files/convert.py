@@ -3,13 +3,10 @@
 Small files are parsed into memory on every start. Large files are split at record
 boundaries and converted to Arrow once, in parallel:
 
-    .diamond/                    cache directory
-      3f2a8c61b0d9e574/          hash of the file's path, size and mtime
-        0-16777201-9c1e.arrow    records in this byte range, read in one dialect
-        0-16777201-9c1e.numbers  their columns of plain numbers (`parts.py`)
-        51d0a7c2e4b8f063.json    the dialect and the parts, written last
-      7b41e09c2d5a8f36.versions/ hash of the path alone
-        3f2a8c61b0d9e574         an empty file for each version that was converted
+    table-PURPOSE-VERSION/     the file's entry in a cache (`storage/caches/`)
+      0-16777201-9c1e.arrow    records in this byte range, read in one dialect
+      0-16777201-9c1e.numbers  their columns of plain numbers (`parts.py`)
+      51d0a7c2e4b8f063.json    the dialect and the parts, written last
 
 A *part* is the Arrow file for one range of the text's bytes. A *dialect* is how the
 text is written, such as its encoding and separator. Parts are written atomically, so an
@@ -17,8 +14,6 @@ interrupted conversion can be resumed. A part whose name ends in `-compact` has 
 columns only as numbers (`measurements.py`).
 """
 
-import contextlib
-import json
 import os
 from codecs import BOM_UTF8
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -27,17 +22,10 @@ from pathlib import Path
 import pyarrow as pa
 
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.paths import (
-    CACHE_DIR,
-    make_cache_dir,
-    make_cache_key,
-    restrict_access,
-    stat_file,
-)
 from diamond.runtime.failures import as_data_error
-from diamond.runtime.storage import files
-from diamond.runtime.storage.untrusted_json import parse_json
-from diamond.runtime.system.notes import FIRST_RUN, as_warning
+from diamond.runtime.storage.caches import rule, seals
+from diamond.runtime.storage.caches.entries import load_entry
+from diamond.runtime.system.notes import FIRST_RUN
 from diamond.runtime.tables.files import format_1
 from diamond.runtime.tables.files.cells import is_text
 from diamond.runtime.tables.files.dialect import (
@@ -48,7 +36,6 @@ from diamond.runtime.tables.files.dialect import (
     read_text,
 )
 from diamond.runtime.tables.files.formats import (
-    ArrowReader,
     BlockReader,
     InMemoryReader,
 )
@@ -66,7 +53,6 @@ from diamond.runtime.tables.files.text import (
 MAX_UNCACHED_BYTES = 64 * 2**20
 # Each Arrow file holds about this many bytes of the text.
 PART_BYTES = 16 * 2**20
-MAX_INDEX_BYTES = 64 * 2**20
 COMPACT = "-compact"
 
 
@@ -79,7 +65,7 @@ def open_text(
         path: File to open.
         parse: Parser of its format.
         hints: What the scheme says of how the file is written.
-        cache_root: Parent of the cache directory. None to parse into memory.
+        cache_root: The folder of the data, or None to parse into memory.
         log: Receives a message when a conversion starts.
 
     Raises:
@@ -92,31 +78,24 @@ def open_text(
         data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
         part = Part(path, dialect, data.removeprefix(BOM_UTF8), dialect.first_line)
         return dialect, [InMemoryReader(parse_part(parse, part))]
-    # The directory's name depends only on the text file, and not on the scheme. So a
-    # scheme with other settings reuses the parts, as long as it reads the file in the
-    # same dialect.
-    identity = f"{path.absolute()}\0{stat_file(path)}"
-    parts_dir = cache_root / CACHE_DIR / make_cache_key(os.fsencode(identity))
-    hint = (
-        "large text files are cached there: free up space, or convert the file to "
-        "Parquet"
-    )
-    with as_data_error(f"{path} cannot be converted in {parts_dir}", hint=hint):
-        make_cache_dir(cache_root)
-        files.make_directory(parts_dir)
-        restrict_access(parts_dir, [path])
-        with files.lock_directory(parts_dir):
-            index = f"{make_cache_key(repr(hints).encode())}.json"
-            with contextlib.suppress(OSError, ValueError, TypeError, pa.ArrowException):
-                text = files.read_regular(parts_dir, index, MAX_INDEX_BYTES)
-                fields, names = parse_json(text)
-                parts = [parts_dir / Path(name).name for name in names]
-                return Dialect(*fields), [PartReader(part) for part in parts]
-            dialect = _detect(path, parse, hints)
-            parts = _convert_parts(path, parse, dialect, hints, parts_dir, log)
-            text = json.dumps([dialect, [part.name for part in parts]]).encode()
-            files.write_atomic(parts_dir, index, text)
-            return dialect, [PartReader(part) for part in parts]
+    index = f"{seals.make_cache_key(repr(hints).encode())}.json"
+
+    def read(entry: Path) -> tuple[Dialect, list[BlockReader]]:
+        fields, names = seals.read_sealed_json(entry / index)
+        return Dialect(*fields), [PartReader(entry / Path(name).name) for name in names]
+
+    def write(entry: Path) -> None:
+        dialect = _detect(path, parse, hints)
+        parts = _convert_parts(path, parse, dialect, hints, entry, log)
+        seals.write_sealed_json(entry / index, [dialect, [part.name for part in parts]])
+
+    # The entry depends only on the text file, and not on the scheme. So a scheme with
+    # other settings reuses the parts, as long as it reads the file in the same dialect.
+    name = os.path.relpath(path, cache_root)
+    hint = f"{rule.WRITE_HINT}; Parquet needs no cache"
+    with as_data_error(f"{path} cannot be converted", hint=hint):
+        stamps = rule.stamp_sources([path])
+        return load_entry(cache_root, "table", name, stamps, read, write, log)
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
@@ -140,12 +119,10 @@ def _convert_parts(
     """Converts any parts that are not cached yet and returns the paths of all parts."""
     megabytes = path.stat().st_size / 1e6
     log(f"converting {megabytes:,.0f} MB of {path.name} to Arrow {FIRST_RUN}")
-    _warn_of_stale_copies(path, parts_dir, log)
-    files.remove_partials(parts_dir)
     num_threads = os.cpu_count() or 1
     futures: list[Future[Path]] = []
     measurements: set[str] = set()
-    key = make_cache_key(repr((dialect, parse.__name__)).encode())
+    key = seals.make_cache_key(repr((dialect, parse.__name__)).encode())
     splits = split_records(path, dialect, read_text(path, dialect.encoding), PART_BYTES)
     with ThreadPoolExecutor(num_threads) as pool:
         following = next(splits, None)
@@ -168,20 +145,6 @@ def _convert_parts(
     # Asking for the results raises any error of the remaining threads.
     parts = [future.result() for future in futures]
     return [part for part in parts if part.exists()]
-
-
-def _warn_of_stale_copies(path: Path, parts_dir: Path, log: LogFn) -> None:
-    """Records which file a directory of parts is from, and names its earlier ones.
-
-    Those are not deleted, since a run that began before the file changed reads them.
-    """
-    key = make_cache_key(os.fsencode(path.absolute()))
-    files.make_directory(versions := parts_dir.with_name(f"{key}.versions"))
-    files.write_atomic(versions, parts_dir.name, b"")
-    copies = (parts_dir.with_name(x.name) for x in sorted(versions.iterdir()))
-    if stale := [str(x) for x in copies if x != parts_dir and x.is_dir()]:
-        advice = f"once no run reads its earlier contents, delete {', '.join(stale)}"
-        log(as_warning(f"{path.name} has changed since it was converted: {advice}"))
 
 
 def _convert_part(
@@ -210,6 +173,6 @@ def _convert_part(
 def _read_schema(part: Path) -> pa.Schema | None:
     """Returns the columns of a cached part, or None if it is missing or damaged."""
     try:
-        return ArrowReader(part).schema
-    except (FileNotFoundError, pa.ArrowException):
+        return PartReader(part).schema
+    except rule.READ_ERRORS:
         return None

@@ -1,7 +1,7 @@
 """Recognizes files of a table that have been read before.
 
 A cached result, such as the statistics of a large table, is reused only while the files
-keep their sizes and modification times. A checkpoint stores a hash of each file, so
+keep their stamps (`storage/caches/`). A checkpoint stores a hash of each file, so
 that a run is not resumed on other data.
 """
 
@@ -11,11 +11,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.data.paths import (
-    load_cached,
-    make_digest_key,
-    stat_file,
-)
+from diamond.runtime.data.paths import make_digest_key
+from diamond.runtime.storage.caches.entries import load_cached
+from diamond.runtime.storage.caches.rule import stamp_file
 from diamond.runtime.tables.files.source import RowBlock, count_rows, list_paths
 
 # This many bytes are hashed at each end of a file. The end of a Parquet file holds its
@@ -31,8 +29,9 @@ def load_or_compute(
     The result must be JSON-serializable. Computing it may read the whole table, which
     can take minutes.
     """
-    versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
-    return load_cached(root, (settings, versions, count_rows(blocks).tolist()), compute)
+    # The blocks have the rows of the files as they were opened, whatever came since.
+    stamps = {x.file.path: x.file.stamp or stamp_file(x.file.path) for x in blocks}
+    return load_cached(root, (settings, count_rows(blocks).tolist()), stamps, compute)
 
 
 def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:

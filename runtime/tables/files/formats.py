@@ -13,6 +13,8 @@ from typing import Protocol
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from diamond.runtime.storage.caches.rule import Stamp, stamp_file
+
 # Parquet footers with many row groups are large, so only recent ones are cached.
 FOOTER_CACHE_SIZE = 32
 # Each column gets a buffer of this size when a row group is read in pieces.
@@ -65,7 +67,7 @@ class ParquetReader:
 
     def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
         """Reads the named columns of one row group."""
-        footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
+        footer = _read_footer(self._path, stamp_file(self._path))
         with pq.ParquetFile(self._path, metadata=footer) as file:
             # Arrow's own threads are turned off, since callers already read several
             # blocks in parallel.
@@ -77,7 +79,7 @@ class ParquetReader:
         self, block_index: int, columns: Sequence[str], num_rows: int
     ) -> Iterator[pa.Table]:
         """Reads one row group in pieces of `num_rows`, which bounds the memory."""
-        footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
+        footer = _read_footer(self._path, stamp_file(self._path))
         with pq.ParquetFile(
             self._path, metadata=footer, buffer_size=BUFFER_BYTES, pre_buffer=False
         ) as file:
@@ -88,10 +90,10 @@ class ParquetReader:
 
 
 @functools.lru_cache(FOOTER_CACHE_SIZE)
-def _read_footer(path: Path, mtime_ns: int) -> pq.FileMetaData:
-    # The modification time is not used here. It is an argument only so that it becomes
+def _read_footer(path: Path, stamp: Stamp) -> pq.FileMetaData:
+    # The stamp is not used here. It is an argument only so that it becomes
     # part of the cache's key, and a rewritten file is read again.
-    del mtime_ns
+    del stamp
     return pq.read_metadata(path)
 
 

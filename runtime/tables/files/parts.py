@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from diamond.runtime.failures import as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.storage.caches import rule, seals
 from diamond.runtime.tables.files.cells import is_text, parse_plain_numbers
 from diamond.runtime.tables.files.formats import ArrowReader, read_libsvm_width
 
@@ -26,14 +28,35 @@ ROWS_PER_BLOCK = 2**16
 VALUES_PER_BLOCK = 2**23
 
 
-class PartReader(ArrowReader):
+class _SealedReader(ArrowReader):
+    """Reads a cached Arrow file, and verifies its checksum before the first block."""
+
+    def __init__(self, path: Path) -> None:
+        seals.check_seal(path)
+        try:
+            super().__init__(path)
+        except pa.ArrowException as error:
+            raise ValueError(f"{path} is damaged") from error
+        self._is_verified = False
+
+    def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
+        """Reads the named columns of one record batch."""
+        if not self._is_verified:
+            hint = "repeat the command, which mends the cache"
+            with as_data_error("the cache cannot be read", rule.READ_ERRORS, hint=hint):
+                seals.check_seal(self._path, reads_all=True)
+            self._is_verified = True
+        return super().read(block_index, columns)
+
+
+class PartReader(_SealedReader):
     """A `BlockReader` of a part, which can also give its columns of plain numbers."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self._numbers: ArrowReader | None = None
-        with contextlib.suppress(OSError, pa.ArrowException):
-            numbers = ArrowReader(path.with_suffix(NUMBERS_SUFFIX))
+        with contextlib.suppress(*rule.READ_ERRORS):
+            numbers = _SealedReader(path.with_suffix(NUMBERS_SUFFIX))
             if numbers.block_sizes == self.block_sizes:
                 self._numbers = numbers
 
@@ -72,3 +95,4 @@ def _write_blocks(path: Path, table: pa.Table) -> None:
     num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // width))
     with files.open_atomic(path) as file, pa.ipc.new_file(file, table.schema) as writer:
         writer.write_table(table, max_chunksize=num_rows)
+    seals.seal_file(path)

@@ -28,6 +28,7 @@ from diamond.runtime.data.paths import (
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.storage.caches.rule import Stamp, stamp_sources
 from diamond.runtime.tables.files import foreign, translation
 from diamond.runtime.tables.files.cells import ColumnType, is_text, widen_as_written
 from diamond.runtime.tables.files.convert import MAX_UNCACHED_BYTES, open_text
@@ -91,6 +92,7 @@ class TableFile(NamedTuple):
         described: The columns that a site renames, recodes or converts to another unit,
             as its `--site-data` file says.
         follow_up: The column that is computed from two dates, if there is one.
+        stamp: The stamp that `path` had before `reader` read from it.
     """
 
     path: Path
@@ -107,6 +109,7 @@ class TableFile(NamedTuple):
     sheet_rows: Sequence[int] = ()
     described: Mapping[str, SiteColumn] = {}
     follow_up: FollowUp = FollowUp()
+    stamp: Stamp | None = None
 
     @property
     def dtype(self) -> type[np.floating[Any]]:
@@ -333,6 +336,7 @@ def open_blocks(
         DataError: If no file matches or a file is unreadable.
     """
     paths = find_table_files(root, pattern)
+    stamps = stamp_sources(paths)
     # Parsed text stays in memory unless it is cached on disk as Arrow. Many small files
     # fill the memory as one large file does, so all are cached if their total size
     # exceeds `MAX_UNCACHED_BYTES`.
@@ -374,7 +378,7 @@ def open_blocks(
         ]
 
     opened = itertools.chain.from_iterable(map_in_threads(open_file, paths))
-    files = (file._replace(rules=hints.rules) for file in opened)
+    files = (x._replace(rules=hints.rules, stamp=stamps[x.path]) for x in opened)
     return [
         RowBlock(file, position, num_rows, is_held_out)
         for file in files

@@ -14,10 +14,12 @@ means and categories stay in a local file too. The result is an inner join, in t
 order of the party that holds the target.
 """
 
+import contextlib
 import dataclasses
 import hashlib
 import itertools
 import json
+import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -39,9 +41,10 @@ from diamond.runtime.data.dataset import (
     no_log,
 )
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import CACHE_DIR, make_cache_dir, make_cache_key
 from diamond.runtime.failures import DataError, format_reason
-from diamond.runtime.storage.files import write_atomic
+from diamond.runtime.storage.caches.rule import CACHE_DIR, make_cache_dir
+from diamond.runtime.storage.caches.seals import make_cache_key
+from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.tables.files.columns import (
     classify_type,
     list_columns,
@@ -291,7 +294,12 @@ def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -
     """
     text = json.dumps(data.fingerprint.preprocessing)
     try:
-        write_atomic(make_cache_dir(root), name, text.encode())
+        with open_atomic(path := make_cache_dir(root) / name) as file:
+            with contextlib.suppress(OSError):  # Some file systems have no modes.
+                os.fchmod(file.fileno(), 0o600)
+            file.write(text.encode())
+        if path.parent != root / CACHE_DIR:
+            log(f"{root} cannot be written, so keep {path}, which predictions need")
     except OSError as error:
         path = root / CACHE_DIR / name
         log(f"cannot write {path}, which predictions need: {format_reason(error)}")

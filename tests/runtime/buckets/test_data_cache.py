@@ -68,9 +68,13 @@ def test_the_cache_stays_within_its_limit(memory, monkeypatch, tmp_path):
     with pytest.raises(SetupError, match=r"may hold 250 B, but .* need 300 B"):
         fetch(memory, "*.txt", "s3://lab/c")
     end_process()
+    party = next(tmp_path.rglob("b.txt")).parent / ".diamond/party0-a.json"
+    party.parent.mkdir()
+    party.write_bytes(bytes(100))
     os.utime(next(tmp_path.rglob("b.txt")).parents[3], (0, 0))
     fetch(memory, "*.txt", "s3://lab/c")
     assert sorted(path.name for path in tmp_path.rglob("*.txt")) == ["a.txt", "c.txt"]
+    assert party.exists()
 
 
 def test_python_opens_data_in_a_bucket(memory):

@@ -10,9 +10,10 @@ import diamond
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data import DataError
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import make_cache_key, stat_file
+from diamond.runtime.data.paths import stat_file
 from diamond.runtime.data.readers.image_folders import list_images
 from diamond.runtime.data.readers.pixels import _lay_on_white
+from diamond.runtime.storage.caches.seals import make_cache_key
 
 RAMP = np.linspace(0, 1, 64).reshape(8, 8)
 BYTES = (RAMP * 255).round().astype(np.uint8)

@@ -22,10 +22,11 @@ from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.cli.commands.run import run as run_command
 from diamond.runtime.cli.process import ProcessOptions
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import find_files, make_cache_dir
+from diamond.runtime.data.paths import find_files
 from diamond.runtime.failures import SetupError
 from diamond.runtime.policy.daily_limit import DailyLimit
 from diamond.runtime.storage import files
+from diamond.runtime.storage.caches.rule import make_cache_dir
 from diamond.runtime.storage.lock import hold_lock
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors

@@ -29,9 +29,9 @@ from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.data import DataError
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import load_cached
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.storage.caches.entries import load_cached
 from diamond.runtime.tables import open as opening
 from diamond.runtime.tables.files import parts, source
 from diamond.runtime.tables.rows import text_column
@@ -274,7 +274,7 @@ def test_new_texts_are_tokenized_from_the_run_alone(tmp_path, encode):
 
 def test_a_cache_key_depends_on_all_of_a_name(tmp_path):
     tables = Table("a.csv", "(y)"), Table("a.csv", "(y, text=None)")
-    found = [load_cached(tmp_path, x, lambda x=x: x.target) for x in tables]
+    found = [load_cached(tmp_path, x, {}, lambda x=x: x.target) for x in tables]
     assert found == [table.target for table in tables]
 
 

@@ -11,11 +11,12 @@ import pytest
 
 import diamond
 from diamond.runtime.data import DataError
-from diamond.runtime.data.corpus import stale, store
+from diamond.runtime.data.corpus import store
 from diamond.runtime.data.corpus.open import open_text
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage import files
+from diamond.runtime.storage.caches import inventory, marks
 
 
 class Bytes:
@@ -68,13 +69,14 @@ def test_a_copied_or_renamed_corpus_is_not_encoded_again(root):
     assert load(copy) == ("fghijkabcde", "")
 
 
-def remove_listed(folder):
-    for name in (folder / stale.LIST_FILE).read_text().split():
-        (folder / name).unlink()
+def clear_stale(folder):
+    marks.remove_marks()
+    entries = inventory.list_entries(folder.parent, ["tokens"])
+    assert inventory.delete_entries(x for x in entries if x.is_stale) == ["deleted"]
 
 
 def test_stale_tokens_are_listed_and_never_deleted(root, monkeypatch, capsys):
-    monkeypatch.setattr(stale, "MIN_BYTES", 1)
+    monkeypatch.setattr(inventory, "MIN_STALE_BYTES", 1)
     folder, other = root / ".diamond/tokens", Bytes()
     other.key = "another scheme's"
     store.load_shards([root / "0.txt"], other, root, print)
@@ -86,10 +88,9 @@ def test_stale_tokens_are_listed_and_never_deleted(root, monkeypatch, capsys):
     (root / "3.txt").write_text("HIJKL")
     load(root)
     warning = capsys.readouterr().out
-    assert "has 4 B of tokens from files that have changed" in warning
-    assert f"cd {folder} && xargs rm -f < stale.txt" in warning
+    assert f"B of stale copies: `diamondc cache --clear --stale {root}`" in warning
     assert bytes(running[0].tokens.to_array().tolist()) == b"hijk"
-    remove_listed(folder)
+    clear_stale(folder)
     assert sum(path.stat().st_size for path in folder.glob("*.tokens")) == 5 + 12
     assert load(root) == ("abcdefgHIJKL", "")
 
@@ -103,13 +104,13 @@ def test_stale_tokens_are_listed_before_they_fill_the_disk(root, monkeypatch, ca
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(stale, "MIN_BYTES", 1)
+    monkeypatch.setattr(inventory, "MIN_STALE_BYTES", 1)
     load(root)
     (root / "3.txt").write_text("HIJKL")
     with pytest.raises(DataError, match="no space left"):
         load(root, Bytes(fill_disk))
-    assert "has 4 B of tokens" in capsys.readouterr().out
-    remove_listed(root / ".diamond/tokens")
+    assert "B of stale copies" in capsys.readouterr().out
+    clear_stale(root / ".diamond/tokens")
     assert sum(path.stat().st_size for path in root.rglob("*.tokens")) == 7
 
 
