@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -27,6 +28,7 @@ os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=4"
 from obstore.store import MemoryStore
 
 import diamond
+from diamond.runtime.assembly.homes import open_to_read
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.identity import LIBRARIES
 from diamond.runtime.cli.command import diamondc
@@ -37,12 +39,25 @@ POINTS = Path(__file__).absolute().parent / "points.npz"
 ADDRESS = "127.0.0.1:47046"
 URL = "s3://lab/run"
 # A lock names the host that wrote it. A sweep's picture and a cache are made anew.
-LEFT_OUT = shutil.ignore_patterns("*.lock", "*.png", ".diamond", POINTS.name)
+LEFT_OUT = shutil.ignore_patterns(
+    "*.lock", "*.png", ".diamond", "compiled", POINTS.name
+)
 # An audit log names the account and the host that agreed, so both get plain names.
 NAMELESS_COMMAND = """
 import getpass, platform, runpy
 getpass.getuser, platform.node = lambda: "user", lambda: "host"
 runpy.run_module("diamond.runtime.cli", run_name="__main__")
+"""
+# After these lines, a coordinator gets SIGTERM once its sites have a checkpoint.
+STOP_AT_CHECKPOINT = """
+import signal
+from diamond.runtime.federation.record import Record
+add_saved = Record.add_saved
+def signal_and_add(record, *arguments):
+    if not record.saved:
+        signal.raise_signal(signal.SIGTERM)
+    add_saved(record, *arguments)
+Record.add_saved = signal_and_add
 """
 
 
@@ -144,7 +159,7 @@ def record_imported(keep):
     import transformers
 
     torch.manual_seed(0)
-    sizes = {"dim": 4, "hidden_dim": 4, "n_layers": 1, "n_heads": 1, "vocab_size": 8}
+    sizes = {"dim": 4, "hidden_dim": 4, "n_layers": 2, "n_heads": 1, "vocab_size": 8}
     config = transformers.DistilBertConfig(
         **sizes, max_position_embeddings=6, initializer_range=0.5
     )
@@ -181,7 +196,12 @@ def record_bucket(keep):
     with (
         tempfile.TemporaryDirectory() as cache,
         mock.patch.dict(os.environ, XDG_CACHE_HOME=cache),
-        mock.patch("diamond.runtime.buckets.clients.connect", return_value=store),
+        mock.patch.multiple(
+            "diamond.runtime.buckets.clients",
+            connect=lambda *_, **__: store,
+            get_endpoint=lambda _: "memory",
+            read_clock=lambda *_: time.time(),
+        ),
     ):
         call(command)
         stored = describe_run(URL)
@@ -191,12 +211,13 @@ def record_bucket(keep):
         }
         call(f"{command} --set train.steps=8")
         resumed = describe_run(URL)
-        lines = bytes(store.get("run/metrics.jsonl").bytes()).splitlines()
+        log = read_log(open_to_read(URL))
     for name, data in objects.items():
         Path("objects", name).parent.mkdir(parents=True, exist_ok=True)
         Path("objects", name).write_bytes(data)
-    keep(ignore=shutil.ignore_patterns(POINTS.name))  # A released lease is empty.
-    return {"stored": stored, "resumed": resumed, "log": [*map(json.loads, lines)]}
+    # The lock is kept, since a released lease is empty.
+    keep(ignore=shutil.ignore_patterns(POINTS.name, ".diamond"))
+    return {"stored": stored, "resumed": resumed, "log": log}
 
 
 def record_bucket_rows(keep):
@@ -205,8 +226,14 @@ def record_bucket_rows(keep):
         return record_bucket(keep)
 
 
-def start(command, **pipes):
-    words = [sys.executable, "-c", NAMELESS_COMMAND, *command.split()]
+def record_bucket_pieces(keep):
+    """Lowers the size of a log's piece, so that a short log is cut as a long one is."""
+    with mock.patch("diamond.runtime.buckets.logs.PIECE_BYTES", 256):
+        return record_bucket(keep)
+
+
+def start(command, prelude="", **pipes):
+    words = [sys.executable, "-c", prelude + NAMELESS_COMMAND, *command.split()]
     return subprocess.Popen(words, stdout=subprocess.PIPE, text=True, **pipes)
 
 
@@ -258,6 +285,54 @@ def record_named_sites(keep, flags):
     return {"stored": stored, "resumed": train(8), "used": invitations}
 
 
+def record_stopped_sites(keep, num_sites=2):
+    """Stops a coordinator after the first checkpoint, and then its waiting sites."""
+    command = f"serve tiny.diamond --out run --listen {ADDRESS} --hosts {num_sites}"
+    invitations = []
+
+    def start_all(prelude=""):
+        server = start(f"{command} --format json", prelude, stderr=subprocess.PIPE)
+        assert any("listening" in line for line in server.stderr)
+        if not invitations:
+            invitations.extend(map(invite, range(num_sites)))
+        return server, [
+            start(f"join {word} --yes --out site{site}")
+            for site, word in enumerate(invitations)
+        ]
+
+    server, sites = start_all(STOP_AT_CHECKPOINT)
+    _, errors = server.communicate()
+    for site in sites:
+        site.send_signal(signal.SIGINT)
+        site.wait()
+    assert server.returncode == 128 + signal.SIGTERM, errors
+    stored = {
+        "status": call_json("status run")[0],
+        "site status": call_json("status site0")[0],
+        "audit": call_json("audit site0"),
+    }
+    keep()
+    server, sites = start_all()
+    result = select_result(json.loads(server.communicate()[0]))
+    assert {site.wait() for site in sites} == {0}
+    resumed = describe_run("run") | {"result": result}
+    return {"stored": stored, "resumed": resumed, "used": invitations}
+
+
+def record_launched(keep):
+    """Keeps the checkpoint that the stages of a launched run write together."""
+
+    def train(steps):
+        command = "launch tiny.diamond --engine actors --hosts 2 --out run"
+        launcher = start(f"{command} --set train.steps={steps} --format json")
+        result = select_result(json.loads(launcher.communicate()[0]))
+        return describe_run("run") | {"result": result}
+
+    stored = train(4)
+    keep()
+    return {"stored": stored, "resumed": train(8)}
+
+
 def record_sweep(keep):
     command = "sweep tiny.diamond --out sweeps --trials"
     [ended] = call_json(f"{command} 2")
@@ -291,6 +366,7 @@ RECORDERS = {
     "private_blocks": record_private_blocks,
     "bucket": record_bucket,
     "bucket_rows": record_bucket_rows,
+    "bucket_pieces": record_bucket_pieces,
     "masked": partial(record_named_sites, flags="--agreed-by Steward"),
     "private_served": partial(
         record_named_sites, flags="--policy policy{site}.diamond"
@@ -298,6 +374,11 @@ RECORDERS = {
     "private_served_group": partial(
         record_named_sites, flags="--policy policy{site}.diamond"
     ),
+    "persons": partial(record_named_sites, flags="--policy policy{site}.diamond"),
+    "stages": partial(record_stopped_sites, num_sites=4),
+    "stages_lora": record_stopped_sites,
+    "replicas_lora": record_stopped_sites,
+    "launched": record_launched,
     "queued": record_stopped,
     "chats": record_chats,
     "imported": record_imported,

@@ -1,9 +1,11 @@
 """A run that a release wrote to a bucket opens there, and goes on as that release did.
 
 `record_features.py` kept each object as a file. In `bucket_rows`, the arrays have a
-side of 13, a prime, so the release stored an object for each row or column.
+side of 13, a prime, so the release stored an object for each row or column. The run of
+`bucket_pieces` has its log in pieces, and trains experts on a mixture of sources.
 """
 
+import json
 from pathlib import Path
 
 import pytest
@@ -13,13 +15,13 @@ from tests.releases.expected import assert_has, assert_weights, read_lines
 from tests.runtime.buckets.conftest import memory as memory
 
 URL = "s3://lab/run"
-FEATURES = ["bucket", "bucket_rows"]
+FEATURES = ["d1d4dddc/bucket", "d1d4dddc/bucket_rows", "db0f7247/bucket_pieces"]
 
 
 @pytest.fixture
 def fill_bucket(copy_release, memory):
     def fill(feature):
-        expected = copy_release(f"d1d4dddc/{feature}")
+        expected = copy_release(feature)
         for path in filter(Path.is_file, Path("objects").rglob("*")):
             memory.store.put(path.relative_to("objects").as_posix(), path.read_bytes())
         return expected
@@ -54,5 +56,6 @@ def test_a_run_in_a_bucket_goes_on(feature, fill_bucket, call_json, monkeypatch)
     log = read_lines(open_to_read(URL) / "metrics.jsonl")
     assert_has(log, expected["log"])
     # A run that began anew would reach the same losses, but with other timings.
-    stored_log = read_lines("objects/run/metrics.jsonl")
+    pieces = sorted(Path("objects/run").glob("metrics.jsonl*"))
+    stored_log = [*map(json.loads, "".join(map(Path.read_text, pieces)).splitlines())]
     assert log[: len(stored_log)] == stored_log

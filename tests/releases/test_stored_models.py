@@ -1,7 +1,7 @@
 """Imported models, chats, studies and queued rounds of a release open and go on.
 
 `record_features.py` wrote the folders, and stopped each run at its first checkpoint.
-The run of `queued` then had two rounds in flight.
+The run of `queued` then had two rounds in flight. That of `launched` had finished.
 """
 
 import re
@@ -17,18 +17,23 @@ from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.releases.expected import assert_has, assert_weights, read_lines
 
-FEATURES = ["queued", "chats", "imported"]
+FEATURES = [
+    "d1d4dddc/queued",
+    "d1d4dddc/chats",
+    "d1d4dddc/imported",
+    "db0f7247/imported",
+]
 COMMAND = ("run", "tiny.diamond", "--format=json")
 
 
-@pytest.fixture
-def copy_feature(copy_release):
-    return lambda feature: copy_release(f"d1d4dddc/{feature}")
+@pytest.fixture(params=["d1d4dddc", "db0f7247"])
+def release(request):
+    return request.param
 
 
-@pytest.mark.parametrize("feature", FEATURES)
-def test_a_stopped_run_opens(feature, copy_feature, call_json):
-    stored = copy_feature(feature)["stored"]
+@pytest.mark.parametrize("feature", [*FEATURES, "db0f7247/launched"])
+def test_a_stored_run_opens(feature, copy_release, call_json):
+    stored = copy_release(feature)["stored"]
     [status] = call_json("status", "run", "--format=json")
     assert_has(status, stored["status"])
     # An export merges adapters and averages replicas, which rounds.
@@ -37,8 +42,8 @@ def test_a_stopped_run_opens(feature, copy_feature, call_json):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
-def test_a_stopped_run_goes_on(feature, copy_feature, call_json):
-    expected = copy_feature(feature)
+def test_a_stopped_run_goes_on(feature, copy_release, call_json):
+    expected = copy_release(feature)
     log = Path("run/metrics.jsonl")
     stored = log.read_text()
     assert_has(call_json(*COMMAND, "--out=run"), expected["resumed"]["result"])
@@ -46,29 +51,43 @@ def test_a_stopped_run_goes_on(feature, copy_feature, call_json):
     # A run that began anew would reach the same losses, but with other timings.
     assert log.read_text().startswith(stored)
     assert_has(read_lines(log), expected["log"])
-    if feature == "chats":  # The run keeps its rules once its old checkpoints are gone.
+    if feature == "d1d4dddc/chats":
+        # The run keeps its rules once its old checkpoints are gone.
         shutil.rmtree("run/checkpoints")
         assert RunDirectory(Path("run")).find_old_format() == 3
 
 
 @pytest.mark.slow
-def test_an_imported_folder_trains_anew(copy_feature, call_json):
-    resumed = copy_feature("imported")["resumed"]
+def test_launched_stages_go_on(copy_release, call_json):
+    resumed = copy_release("db0f7247/launched")["resumed"]
+    log = Path("run/metrics.jsonl")
+    stored = log.read_text()
+    command = "launch tiny.diamond --engine=actors --hosts=2 --out=run --format=json"
+    assert_has(call_json(*command.split(), "--set=train.steps=8"), resumed["result"])
+    assert_weights("run", resumed["weights"], atol=1e-5)
+    assert log.read_text().startswith(stored)
+
+
+@pytest.mark.slow
+def test_an_imported_folder_trains_anew(release, copy_release, call_json):
+    resumed = copy_release(f"{release}/imported")["resumed"]
     assert_has(call_json(*COMMAND, "--out=another"), resumed["result"])
     assert_weights("another", resumed["weights"], atol=1e-5)
 
 
 @pytest.mark.slow
-def test_the_run_of_an_imported_model_predicts_without_its_folder(copy_feature):
-    stored = copy_feature("imported")["stored"]
+def test_the_run_of_an_imported_model_predicts_without_its_folder(
+    release, copy_release
+):
+    stored = copy_release(f"{release}/imported")["stored"]
     shutil.rmtree("base")
     found = diamond.predict("run", "notes.csv")["probabilities"]
     np.testing.assert_allclose(found, stored["probabilities"], 0, 1e-6)
 
 
 @pytest.mark.slow
-def test_a_chat_model_answers_without_its_folder(copy_feature, capsys):
-    stored = copy_feature("chats")["stored"]
+def test_a_chat_model_answers_without_its_folder(copy_release, capsys):
+    stored = copy_release("d1d4dddc/chats")["stored"]
     shutil.rmtree("base")
     command = "sample run --chat --prompt rose --tokens 6 --temperature 0"
     assert run_guarded(diamondc, command.split()) == 0
@@ -78,7 +97,7 @@ def test_a_chat_model_answers_without_its_folder(copy_feature, capsys):
 def select_findings(result):
     """Returns the numbers of a study's result. Its notes may be reworded.
 
-    The release rounded the lower end of a median's interval up, which was a fault.
+    Release 0.3.0 rounded the lower end of a median's interval up, which was a fault.
     """
     tables = {name: x for name, x in result["tables"].items() if name != "notes"}
     tables["medians"] = [
@@ -88,16 +107,16 @@ def select_findings(result):
     return {key: result[key] for key in ("steps", "loss", "table")} | {"tables": tables}
 
 
-def test_a_study_has_its_tables(copy_feature):
-    stored = select_findings(copy_feature("study")["stored"])
+def test_a_study_has_its_tables(release, copy_release):
+    stored = select_findings(copy_release(f"{release}/study")["stored"])
     assert_has(diamond.tabulate("run"), stored["table"])
     tables = {name: diamond.tabulate("run", name) for name in stored["tables"]}
     assert_has(tables, stored["tables"])
 
 
 @pytest.mark.slow
-def test_the_report_of_a_study_has_its_figures(copy_feature):
-    cells = copy_feature("study")["cells"]
+def test_the_report_of_a_study_has_its_figures(release, copy_release):
+    cells = copy_release(f"{release}/study")["cells"]
     # A page shows four digits of a test's statistic. The tables above have all of them.
     figures = {
         f"{float(cell):.4g}" if before in ("chi squared", "likelihood ratio") else cell
@@ -110,8 +129,8 @@ def test_the_report_of_a_study_has_its_figures(copy_feature):
 
 
 @pytest.mark.slow
-def test_a_stopped_study_goes_on(copy_feature, call_json):
-    resumed = copy_feature("study")["resumed"]
+def test_a_stopped_study_goes_on(release, copy_release, call_json):
+    resumed = copy_release(f"{release}/study")["resumed"]
     log = Path("stopped/metrics.jsonl")
     stored = log.read_text()
     assert_has(call_json(*COMMAND, "--out=stopped"), select_findings(resumed))

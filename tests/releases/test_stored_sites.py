@@ -1,10 +1,13 @@
-"""A masked and a private served run of a release open, and go on with the same sites.
+"""The served runs of a release open, and go on with the same sites.
 
-`record_features.py` wrote the folders of the coordinator and of each site. The sites
-have names, so their invitations are of format 2.
+`record_features.py` wrote the folders of the coordinator and of each site. The masked
+and private runs had finished. Their sites have names, so their invitations are of
+format 2. The other runs were stopped midway, so only their sites have checkpoints.
 """
 
 import dataclasses
+import re
+import shutil
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,30 +20,42 @@ from diamond.runtime.federation.network.invitation import (
     format_invitation,
     read_invitation,
 )
+from diamond.runtime.federation.record import read_record
 from diamond.runtime.privacy.ledger import read_ledger
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.reports.run import report_run
 from diamond.runtime.storage.masks import read_masks
 from tests.helpers.studies import Consortium
-from tests.releases.expected import assert_has, assert_weights, drop_wording
+from tests.releases.expected import assert_has, assert_weights, drop_wording, read_lines
 
-FEATURES = ["masked", "private_served", "private_served_group"]
+PRIVATE = [
+    "d1d4dddc/private_served",
+    "d1d4dddc/private_served_group",
+    "db0f7247/persons",
+]
+STOPPED = ["db0f7247/stages", "db0f7247/stages_lora", "db0f7247/replicas_lora"]
 CENTURY_SECONDS = 100 * 365 * 24 * 3600
+
+
+def copy_inputs(folder, *patterns):
+    for path in (path for pattern in patterns for path in Path().glob(pattern)):
+        (shutil.copytree if path.is_dir() else shutil.copy)(path, folder / path)
 
 
 @pytest.fixture
 def reopen(copy_release, tmp_path, monkeypatch):
-    """Returns what the release recorded, and its study with twice the steps."""
+    """Returns what the release recorded, and its study with steps left to take."""
 
     def open_study(feature):
-        expected = copy_release(f"d1d4dddc/{feature}")
-        text = Path("tiny.diamond").read_text().replace("steps = 4", "steps = 8")
+        expected = copy_release(feature)
+        text = re.sub("steps += 4", "steps = 8", Path("tiny.diamond").read_text())
         (tmp_path / "study").mkdir()
-        study = Consortium(tmp_path / "study", text, monkeypatch)
+        study = Consortium(tmp_path / "study", text, monkeypatch, len(expected["used"]))
+        copy_inputs(study.folder, "base")
         Path("run").rename(study.run_dir)
         for site, word in enumerate(expected["used"]):
             folder = Path(f"site{site}").rename(study.site_dir(site)).parent
-            Path(f"site{site}.csv").replace(folder / f"site{site}.csv")
+            copy_inputs(folder, f"site{site}.csv", "*.jsonl", "words.json", "base")
             for budget in Path().glob(f"policy{site}.diamond.budget"):
                 budget.rename(folder / "policy.budget")
             # The port of the recording may be taken. Keys and secret stay as they are.
@@ -60,13 +75,15 @@ def assert_status(run, expected, call_json, secret_keys=()):
     assert_has(status, {key: drop_wording(expected)[key] for key in kept})
 
 
-@pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.parametrize("feature", ["d1d4dddc/masked", *PRIVATE, *STOPPED])
 def test_a_served_run_opens(feature, copy_release, call_json):
-    stored = copy_release(f"d1d4dddc/{feature}")["stored"]
+    stored = copy_release(feature)["stored"]
     assert_status("run", stored["status"], call_json)
     assert_status("site0", stored["site status"], call_json)
+    for budget in stored["audit"].get("budgets", ()):  # The folder has moved since.
+        budget["file"] = str(Path.cwd() / Path(budget["file"]).name)
     assert_has(call_json("audit", "site0", "--format=json"), stored["audit"])
-    for run in ("run", "site0"):
+    for run in () if feature in STOPPED else ("run", "site0"):
         assert_weights(run, stored["weights"])
 
 
@@ -87,7 +104,7 @@ def test_the_invitations_are_read(copy_release):
 
 @pytest.mark.slow
 def test_a_masked_run_goes_on(reopen, call_json):
-    expected, study = reopen("masked")
+    expected, study = reopen("d1d4dddc/masked")
     audit_log = study.site_dir(0) / "audit.jsonl"
     stored_log = audit_log.read_text()
     result, resumed = study.train(), expected["resumed"]
@@ -102,7 +119,7 @@ def test_a_masked_run_goes_on(reopen, call_json):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("feature", FEATURES[1:])
+@pytest.mark.parametrize("feature", PRIVATE)
 def test_a_private_served_run_goes_on(feature, reopen, call_json):
     expected, study = reopen(feature)
     budget = study.site_dir(0).with_name("policy.budget")
@@ -111,10 +128,25 @@ def test_a_private_served_run_goes_on(feature, reopen, call_json):
     assert [site.count("resuming from step 4") for site in study.sites] == [1, 1]
     study.assert_all_have_the_model_of(study.run_dir)
     resumed = expected["resumed"]
-    assert_status(study.run_dir, resumed["status"], call_json)
-    # The metrics depend on the new noise.
+    # The metrics depend on the new noise. Only noisy ones reach the coordinator.
+    noisy = ["evaluation"] if "metrics = noisy" in study.text else []
+    assert_status(study.run_dir, resumed["status"], call_json, noisy)
     assert_status(study.site_dir(0), resumed["site status"], call_json, ["evaluation"])
     for run in (study.run_dir, study.site_dir(0)):
         assert read_promise(run)["unit"] == resumed["status"]["privacy"]["unit"]
     drawn = {key: x.num_drawn for key, x in read_ledger(budget).runs.items()}
     assert drawn == {name: resumed["site status"]["privacy"]["used"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", STOPPED)
+def test_a_stopped_served_run_goes_on(feature, reopen, call_json):
+    expected, study = reopen(feature)
+    saved_step = read_record(study.run_dir).saved[-1][0]
+    resumed = expected["resumed"]
+    assert_has(dataclasses.asdict(study.train()), resumed["result"])
+    events = read_lines(study.run_dir / "events.jsonl")
+    assert [x["step"] for x in events if x["event"] == "begun"] == [0, saved_step]
+    assert 0 < saved_step < resumed["result"]["steps"]
+    assert_weights(study.run_dir, resumed["weights"], atol=1e-5)
+    assert_status(study.run_dir, resumed["status"], call_json)
