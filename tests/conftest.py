@@ -21,7 +21,12 @@ from diamond.dsl.vocabulary.registry import FAMILIES
 from tests.helpers.changes import changed_modules, is_about
 from tests.helpers.deadline import skip_after
 
-pytest_plugins = ["tests.helpers.covers", "tests.helpers.shares", "tests.helpers.skips"]
+pytest_plugins = [
+    "tests.helpers.covers",
+    "tests.helpers.shares",
+    "tests.helpers.skips",
+    "tests.helpers.tiers",
+]
 
 # Nothing is timed in a test; a failure prints what it takes to see it again.
 settings.register_profile("diamond", deadline=None, print_blob=True)
