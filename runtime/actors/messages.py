@@ -289,22 +289,37 @@ def decode_message(
         {'kind': 'push'} [('float64', (2,))]
         [array([1., 1.])]
     """
-
-    def read_array(dtype_name: str, shape: Sequence[int]) -> Array:
-        array = np.empty(shape, DTYPES[dtype_name])
-        read_into(_view_bytes(array))
-        # A boolean is stored in a byte. Compiled code has undefined results for a byte
-        # other than 0 or 1, so such an array is refused.
-        if dtype_name == "bool" and array.view(np.uint8).max(initial=0) > 1:
-            raise MalformedError("a boolean is neither 0 nor 1")
-        return array
-
-    header_bytes = int.from_bytes(read_array("uint8", [_LENGTH_BYTES]).tobytes())
-    if header_bytes > MAX_HEADER_BYTES:
-        raise MalformedError(f"its header exceeds {MAX_HEADER_BYTES >> 20} MiB")
-    header, layouts = _parse_header(read_array("uint8", [header_bytes]).tobytes())
+    header, layouts = decode_header(read_into)
     check(header, layouts)
-    return RawMessage(header, [read_array(dtype, shape) for dtype, shape in layouts])
+    return RawMessage(header, [read_array(read_into, *layout) for layout in layouts])
+
+
+def decode_header(
+    read_into: Callable[[memoryview], object],
+) -> tuple[dict[str, Any], Layouts]:
+    """Reads what precedes the arrays of a message, or raises `MalformedError`."""
+    length = read_array(read_into, "uint8", [_LENGTH_BYTES])
+    if (header_bytes := int.from_bytes(length.tobytes())) > MAX_HEADER_BYTES:
+        raise MalformedError(f"its header exceeds {MAX_HEADER_BYTES >> 20} MiB")
+    return _parse_header(read_array(read_into, "uint8", [header_bytes]).tobytes())
+
+
+def read_array(
+    read_into: Callable[[memoryview], object], dtype_name: str, shape: Sequence[int]
+) -> Array:
+    """Reads one array of a message, or raises `MalformedError`."""
+    array = np.empty(shape, DTYPES[dtype_name])
+    read_into(_view_bytes(array))
+    return check_booleans(array)
+
+
+def check_booleans(array: Array) -> Array:
+    """Returns a peer's array, or raises `MalformedError` for an invalid boolean."""
+    # A boolean is stored in a byte. Compiled code has undefined results for a byte
+    # other than 0 or 1, so such an array is refused.
+    if array.dtype == bool and array.view(np.uint8).max(initial=0) > 1:
+        raise MalformedError("a boolean is neither 0 nor 1")
+    return array
 
 
 def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:

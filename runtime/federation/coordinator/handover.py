@@ -25,9 +25,9 @@ from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.study import Study
+from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.system.notes import as_warning
 
 # Once no site is connected, the coordinator waits this long for the sites that still
 # lack the model, and then exits.
@@ -70,8 +70,8 @@ class Handover:
         """Hands out the model until every enrolled site has it.
 
         This also returns if no site has been connected for `AWAY_SECONDS`, or if no
-        site can supply the model. A connected site is dropped if it leaves a message
-        unanswered for `patience` seconds.
+        site can supply the model. A connected site is dropped if it owes an answer, and
+        its messages make no progress for `patience` seconds.
         """
         list_sites, label = self._reception.hub.list_sites, self._reception.label
         last_seen, has_noted, refused = time.monotonic(), False, set[int]()
@@ -89,13 +89,8 @@ class Handover:
             self._drop_hung_sites(patience)
             refused |= self._answer_sites(missing)
             self._receive()
-        if not self._record.has_model:
-            warning = as_warning(
-                f"the model of step {self._step:,} is not saved here: the "
-                "sites that have it are away, or their policies have no room to send it"
-            )
-            self._note(warning)
-        if left := sorted(list_sites().difference(self._record.served)):
+        left = sorted(list_sites().difference(self._record.served))
+        if left and self._record.has_model:
             names = label(*left)
             self._note(f"the model has not reached site {names}: serve again for that")
 
@@ -103,9 +98,8 @@ class Handover:
         now = time.monotonic()
         for guest in list(self._reception.guests.values()):
             asked_at = self._asked_at.setdefault(guest.connection, now)
-            is_waiting = self._states.get(guest.connection) in _OFFERS
-            if now > asked_at + patience and not (is_waiting or guest.dropped_for):
-                self._reception.drop(guest, protocol.describe_silence(patience))
+            if self._states.get(guest.connection) not in _OFFERS:
+                self._reception.drop_if_hung(guest, asked_at, patience)
 
     def _answer_sites(self, missing: set[int]) -> set[int]:
         """Answers the waiting sites, and returns those told that there is no model."""
@@ -133,6 +127,10 @@ class Handover:
                 protocol.Model.kind, {}, [*self._study.replica_layouts, inputs]
             )
             unheard[0].owed.expect_one_of(upload, Expected(protocol.Decline.kind))
+            # All sites have the same model, so any can complete another's upload.
+            self._reception.hub.expect(unheard[0].connection, upload.kind, "model")
+            label = self._reception.label(unheard[0].site)
+            self._note(f"fetching the model from site {label}")
             self._send(unheard[0], protocol.SendModel(), _UPLOADING)
         elif missing <= {x.site for x in askers + holders}:
             # All remaining sites are connected and none can supply the model, so
@@ -193,6 +191,8 @@ class Handover:
             case guest, protocol.Model([*model, inputs]):
                 self._save_model(guest, model, inputs.tobytes())
             case guest, protocol.Decline():
+                label = self._reception.label(guest.site)
+                self._note(f"site {label} may not send the model; {SEE_ITS_OUTPUT}")
                 self._dismiss(guest)
             case guest, str(reason) if guest.site not in self._record.served:
                 self._note(f"site {self._reception.label(guest.site)} {reason}")

@@ -27,6 +27,7 @@ from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.site.farewell import digest_tokenizer
 from diamond.runtime.federation.study import BaseStudy
@@ -55,6 +56,7 @@ class Reception:
         listing: The size and digest of each file of an imported model, which sites may
             fetch from `model_folder`. The caller sets both attributes.
         tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
+        spool: Keeps the sites' large messages while they arrive.
         guests: The open connections, by number.
         record: The run's record, which `transport.py` and `handover.py` use too.
         label: Formats sites' numbers with their names. The names are shown only to the
@@ -79,6 +81,7 @@ class Reception:
     ) -> None:
         self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
         self.num_to_start = num_to_start
+        self.spool = Spool(run_dir)
         self._scheme, self.note = scheme, note
         self.label = partial(label_sites, run_dir)
         self._kinds = (
@@ -162,6 +165,21 @@ class Reception:
         """Ends a connection. The user sees `reason` after the words "site N"."""
         guest.dropped_for = clean_text(reason)
         self.hub.drop(guest.connection, reason)
+
+    def drop_if_hung(self, guest: Guest, asked_at: float, patience: float) -> None:
+        """Drops a site whose messages have stood still for `patience` seconds.
+
+        A site sends heartbeats from a separate thread, so they go on while its device
+        or disk hangs. The connection's timeout would thus never notice such a site.
+
+        Args:
+            guest: The site's connection.
+            asked_at: The monotonic time since which it owes an answer, or infinity.
+            patience: The limit in seconds.
+        """
+        is_stalled = self.hub.is_stalled(guest.connection, asked_at, patience)
+        if is_stalled and not guest.dropped_for:
+            self.drop(guest, protocol.describe_silence(patience))
 
     def admit(self, guest: Guest, ready: protocol.SiteReady, study: BaseStudy) -> bool:
         """Returns whether a ready site would train the same model, or else drops it."""

@@ -26,7 +26,7 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.devices import return_large_blocks
-from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
+from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
 from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.coordinator.changes import RestartError
 from diamond.runtime.federation.coordinator.growth import resize_meta
@@ -44,7 +44,11 @@ from diamond.runtime.federation.network.addresses import (
 from diamond.runtime.federation.network.authority import Authority, NotServedError
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.record import CHANGE, Record, read_record
-from diamond.runtime.federation.results import decode_result, encode_result
+from diamond.runtime.federation.results import (
+    decode_result,
+    encode_result,
+    get_model_step,
+)
 from diamond.runtime.federation.site.farewell import read_tokenizer
 from diamond.runtime.federation.study import (
     BaseStudy,
@@ -77,8 +81,8 @@ class ServeOptions:
         min_sites: The fewest sites with which training starts and goes on. By default,
             all have to be there at the start, and a majority suffices afterwards.
         timeout: Seconds of silence after which a site is lost.
-        patience: Seconds after which a site is dropped if it still sends heartbeats but
-            has not answered an instruction.
+        patience: Seconds after which a site is dropped if it still sends heartbeats,
+            but owes an answer and none of its messages makes progress.
         plugins: The digest of each plugin, from `digest_plugins`.
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
@@ -115,7 +119,8 @@ def serve_sites(
     Raises:
         InvalidSchemeError: If sites cannot train the scheme.
         SetupError: If the directory has another run, or the port cannot be used.
-        RunInterruptedError: If a signal stopped the run before its last step.
+        RunInterruptedError: If a signal stopped the run before the model was here.
+        RunError: If training has ended, and no site has supplied the model.
     """
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
     if options.branch_from:
@@ -180,8 +185,10 @@ def _serve(
                 check=roster.check,
                 timeout=options.timeout,
                 note=progress.note,
+                spool=reception.spool,
             )
         )
+        stack.callback(reception.hub.abandon_transfers)
         signals = stack.enter_context(record_stop_signals())
         advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
         if record.is_new_branch:
@@ -208,9 +215,28 @@ def _serve(
             )
             record.result, record.has_model, record.served = result, False, []
             record.write(run.path)
+            reception.spool.clear()
+        elif not record.has_model:
+            # A site that could not send the model before may be able to now.
+            record.served = []
         handover = serving.open_handover(study, reception, run)
         handover.run(lambda: bool(signals), options.patience)
+        if not record.has_model:
+            raise _explain_missing_model(get_model_step(record.result), signals)
+        reception.spool.clear()
     return study, decode_result(record.result, run)
+
+
+def _explain_missing_model(step: int, signals: Sequence[int]) -> Exception:
+    problem = f"training has ended, but the model of step {step:,} has not arrived here"
+    if signals:
+        return RunInterruptedError(
+            f"stopped; {problem}, and the same command fetches the rest", signals[0]
+        )
+    return RunError(
+        f"{problem}: the sites that have it are away, or their policies have no room "
+        "to send it; serve again, and have them join"
+    )
 
 
 def _recall_port(listen: str, run_dir: Path, progress: Progress) -> str:

@@ -84,7 +84,8 @@ class SiteTransport:
         study: The planned run.
         reception: Delivers the sites' messages, and has the record of checkpoints.
         min_sites: The fewest sites with which the run goes on.
-        patience: Seconds after which a site that owes an answer is dropped.
+        patience: Seconds without progress, after which a site that owes an answer is
+            dropped.
         folder: Where the pieces of a large exchange await those of slower sites.
 
     Attributes:
@@ -231,6 +232,11 @@ class SiteTransport:
                 self._send_lap(site, reports=False)
             elif given.rank in given.newcomers:
                 self._means.explain_transfer(self._label(given.rank))
+            if given.sends_state:
+                # If the state's receiver is lost, and the run goes back to the same
+                # checkpoint, this site need not upload the state again.
+                kept = rounds.ShareState.kind, f"state-{site.guest.site}"
+                self._reception.hub.expect(site.guest.connection, *kept)
             site.position = None
             site.instruction, site.history = instruction, self._history
             site.evaluates_at = instruction.step if instruction.evaluates else None
@@ -314,20 +320,10 @@ class SiteTransport:
             awaited = [site.evaluates_at for site in self._members.values()]
             self._deliveries += ((member, x) for x in self._evaluations.close(awaited))
             self._deliver_end(member)
-        self._drop_hung_sites()
+        for site in self._members.values():
+            self._reception.drop_if_hung(site.guest, site.asked_at, self._patience)
         self._leave_quiet_sites()
         return self._deliveries.popleft() if self._deliveries else None
-
-    def _drop_hung_sites(self) -> None:
-        """Drops the sites that have owed an answer for longer than the patience."""
-        # A site sends heartbeats from a separate thread, so they go on while its device
-        # or disk hangs. The connection's timeout would thus never notice such a site.
-        now = self.now()
-        for site in self._members.values():
-            if now > site.asked_at + self._patience:
-                site.asked_at = math.inf
-                reason = protocol.describe_silence(self._patience)
-                self._reception.drop(site.guest, reason)
 
     def _leave_quiet_sites(self) -> None:
         """Shortens the timeout of a silent site for which enough others are waiting.

@@ -11,6 +11,7 @@ import re
 
 from diamond.runtime.federation.network.addresses import Address, Proxy
 from diamond.runtime.federation.network.errors import (
+    ForeignServerError,
     RefusedError,
     UnreachableError,
     clean_text,
@@ -100,10 +101,10 @@ def explain_failure(
             advice = _advise_on_login(address, proxy)
             return RefusedError(f"cannot reach {coordinator}: {advice}")
     if re.search(_CERTIFICATE, details.lower()):
-        return RefusedError(
+        return ForeignServerError(
             f"the certificate of {coordinator} does not match the invitation's "
-            "fingerprint: another run or program answers there, or a proxy inspects "
-            "TLS; ask for a new invitation, or exempt the address from inspection"
+            "fingerprint: another run or program answers there, such as a network's "
+            "login page, or a proxy inspects TLS"
         )
     cause = clean_text(details)
     for pattern, text in (*(_PROXY_CAUSES if proxy else ()), *_DIRECT_CAUSES):

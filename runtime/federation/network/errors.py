@@ -17,6 +17,13 @@ class RefusedError(SetupError):
     """One end does not accept the other, and trying again will not change that."""
 
 
+class ForeignServerError(UnreachableError):
+    """A server with another certificate has answered, and was sent nothing.
+
+    That may pass, as when it is the login page of a wireless network.
+    """
+
+
 def clean_text(text: str) -> str:
     r"""Returns a peer's text as one short line that has no control characters.
 

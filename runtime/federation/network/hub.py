@@ -8,6 +8,7 @@ the losses of their connections into one queue, which the coordinator reads with
 import contextlib
 import functools
 import itertools
+import math
 import queue
 import threading
 import time
@@ -25,8 +26,11 @@ from diamond.runtime.federation.network.addresses import (
 )
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError, clean_text
+from diamond.runtime.federation.network.frames import Windows
 from diamond.runtime.federation.network.rpc import grpc
+from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.federation.network.transfers import TransferError, Transfers
 from diamond.runtime.system.background import repeat_in_background
 
 # A check takes the connection, its site, and a message's header and layouts.
@@ -73,6 +77,8 @@ class Hub:
             "sent `x` out of turn".
         timeout: Seconds of silence after which a connection is lost.
         note: Gets a line for the user about an enrolment or a refusal, on any thread.
+            It also gets the progress of long transfers.
+        spool: Keeps large messages while they arrive. Without one, they take memory.
 
     Attributes:
         port: The port, which the system has chosen if `listen` has 0.
@@ -89,7 +95,10 @@ class Hub:
         check: CheckFn,
         timeout: float,
         note: Callable[[str], None],
+        spool: Spool | None = None,
     ) -> None:
+        self._spool = spool
+        self._windows = Windows(authority.num_sites)
         self._authority, self._check = authority, check
         self._timeout, self._note = timeout, note
         # A `SimpleQueue` is avoided, because its `get` can block for ever if a signal
@@ -99,6 +108,8 @@ class Hub:
         # A connection stays here until `receive` has returned its loss.
         self._connections: dict[int, _Connection] = {}
         self._latest: dict[int, Stream] = {}  # by site
+        # These identify each site's latest stream: its name, and its certificate.
+        self._proofs: dict[int, tuple[bytes | None, bytes]] = {}
         self._replaced: dict[int, Stream] = {}
         self._numbers, self._is_closing = itertools.count(), False
         num_sites = authority.num_sites
@@ -119,7 +130,7 @@ class Hub:
             self._pool,
             [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)],
             options=[
-                *rpc.list_options(timeout, num_sites),
+                *rpc.list_options(timeout),
                 # Otherwise two coordinators could share a port.
                 ("grpc.so_reuseport", 0),
                 ("grpc.max_concurrent_streams", 1),
@@ -190,6 +201,29 @@ class Hub:
         if found := self._connections.get(connection):
             found.stream.send(message)
 
+    def expect(self, connection: int, kind: str, name: str) -> None:
+        """Has a site's next message of a kind complete the spool's file `name`."""
+        if found := self._connections.get(connection):
+            found.stream.expect(kind, name)
+
+    def is_stalled(self, connection: int, since: float, patience: float) -> bool:
+        """Returns whether no message has made progress for `patience` seconds.
+
+        Both directions count, and so does no time before the monotonic time `since`.
+        """
+        found = self._connections.get(connection)
+        moved_at = found.stream.moved_at if found else since
+        seconds = time.monotonic() - max(since, moved_at)
+        # Only a site's heartbeats tell how its download goes, and they may be too rare.
+        if found and seconds > patience / 2:
+            found.stream.hurry(math.inf)
+        return seconds > patience
+
+    def abandon_transfers(self) -> None:
+        """Ends the connections whose transfers would hold up the hub's closing."""
+        for stream in list(self._latest.values()):
+            stream.abandon_transfer()
+
     def count_queued(self, connection: int) -> int:
         """Returns how many messages for a connection have not been sent yet."""
         found = self._connections.get(connection)
@@ -254,48 +288,60 @@ class Hub:
         yield certificate
 
     def _serve(self, frames: Iterator[bytes], context: Any) -> Iterator[bytes]:
-        """Carries a site's stream, and tells the site why it has ended."""
+        """Carries a site's stream for one call, and tells the site why it has ended."""
+        names = dict(context.invocation_metadata())
         with self._refusing(context):
-            connection = self._admit(_authenticate(context))
-        stream = connection.stream
-        stream.start(frames, context.cancel)
-
-        def clean_up() -> None:
-            stream.end(EOFError())
-            stream.release()
-
-        if not context.add_callback(clean_up):  # The call is over already.
-            clean_up()
-        yield from stream.write_frames()
-        assert stream.ending is not None
+            certificate = _authenticate(context)
+            site = self._identify(certificate)
+            with self._lock:
+                if rpc.RESUMES_KEY not in names:
+                    self._admit(site, certificate)
+                    self._proofs[site] = names.get(rpc.OPENS_KEY), certificate
+                elif self._proofs.get(site) != (names[rpc.RESUMES_KEY], certificate):
+                    context.abort(grpc.StatusCode.ABORTED, "it has started anew")
+                stream = self._latest[site]
+                answers = stream.write_frames()
+                stream.attach(_read_until_break(frames), context.cancel)
+        yield from answers
+        if stream.ending is None:  # A newer call has taken over.
+            context.set_code(grpc.StatusCode.UNAVAILABLE)
+            return
+        context.add_callback(stream.release)
         reason, is_refusal = self._describe(stream.ending)
         code = grpc.StatusCode.ABORTED
         context.set_code(grpc.StatusCode.PERMISSION_DENIED if is_refusal else code)
-        context.set_details(f"site {connection.site} {reason}")
+        context.set_details(f"site {site} {reason}")
 
-    def _admit(self, certificate: bytes) -> _Connection:
-        """Registers a connection, in place of its site's former one."""
+    def _identify(self, certificate: bytes) -> int:
+        """Returns the site that has a certificate, or raises `RefusedError`."""
         site = self._authority.list_admitted().get(certificate)
         if site is None:
             raise RefusedError(
                 "this site's certificate has been revoked or replaced; ask for a new "
                 "invitation"
             )
-        with self._lock:
-            if self._is_closing:
-                raise ClosedError
-            if oldest := self._replaced.pop(site, None):
-                oldest.release()
-            if former := self._latest.get(site):
-                former.end(RefusedError("was replaced by a newer connection"))
-                self._replaced[site] = former
-            number = next(self._numbers)
-            check = functools.partial(self._check_message, number, site)
-            deliver = functools.partial(self._deliver, number, site)
-            stream = Stream(self._timeout, check, deliver, self._authority.num_sites)
-            self._latest[site] = stream
-            self._connections[number] = _Connection(site, certificate, stream)
-            return self._connections[number]
+        return site
+
+    def _admit(self, site: int, certificate: bytes) -> None:
+        """Registers a connection in place of its site's former one, under the lock."""
+        if self._is_closing:
+            raise ClosedError
+        if oldest := self._replaced.pop(site, None):
+            oldest.release()
+        if former := self._latest.get(site):
+            replaced = RefusedError("was replaced by a newer connection")
+            former.end(EOFError() if former.is_broken else replaced)
+            self._replaced[site] = former
+        number = next(self._numbers)
+        stream = self._latest[site] = Stream(
+            self._timeout,
+            functools.partial(self._check_message, number, site),
+            functools.partial(self._deliver, number, site),
+            Transfers(self._spool, f"site {site}", self._note),
+            windows=self._windows,
+            peer=site,
+        )
+        self._connections[number] = _Connection(site, certificate, stream)
 
     def _check_message(
         self, number: int, site: int, header: dict[str, Any], layouts: Layouts
@@ -322,6 +368,8 @@ class Hub:
                 return clean_text(str(ending)), True
             case MemoryError():
                 return "sent a message that does not fit in memory", True
+            case TransferError():
+                return f"has to connect again, since {ending}", False
             case TimeoutError():
                 return f"did not respond for {round(ending.args[0], 1):g} s", False
             case ClosedError():
@@ -363,6 +411,11 @@ class Hub:
                 is_replaced = connection.site in admitted.values()
                 reason = "was replaced through a newer invitation"
                 self.drop(number, reason if is_replaced else "was revoked")
+
+
+def _read_until_break(frames: Iterator[bytes]) -> Iterator[bytes]:
+    with contextlib.suppress(grpc.RpcError):
+        yield from frames
 
 
 def _authenticate(context: Any) -> bytes:

@@ -18,36 +18,34 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import grpc as grpc
 
-from diamond.runtime.federation.network.stream import MAX_FRAME_BYTES
+from diamond.runtime.federation.network.frames import MAX_FRAME_BYTES, WINDOW_BYTES
 
 # The version must rise with any change to frames or messages that an older peer would
 # misread.
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 SERVICE, ENROLL, STREAM = "diamond.Coordinator", "Enroll", "Stream"
 VERSION_KEY, SECRET_KEY = "diamond-version", "diamond-secret-bin"
-# The *window* is the number of bytes that an end may send before the other end has read
-# them. This size allows 670 Mbit/s on a link with a round trip of 100 ms.
-WINDOW_BYTES = 8 * 2**20
+# A site gives each stream a random name. Its first call has the name under the first of
+# these keys, and each call that replaces a broken one has it under the second.
+OPENS_KEY, RESUMES_KEY = "diamond-opens-bin", "diamond-resumes-bin"
 
 Options = list[tuple[str, int | str]]
 
 
-def list_options(timeout: float, num_peers: int = 1) -> Options:
+def list_options(timeout: float) -> Options:
     """Returns the settings of an end that gives up after `timeout` silent seconds."""
     # Diamond's `Stream` decides when a silent peer is lost. gRPC's own timers would
     # mistake a ping that waits behind a large message for a dead link. They are
     # therefore set well beyond the timeout, and only close sockets that `Stream` has
     # given up.
     late_ms = min(round(1000 * (2 * timeout + 60)), 2**31 - 1)
-    # gRPC buffers up to a window for each peer. To bound that memory, all peers
-    # together get two full windows.
-    window = max(2 * WINDOW_BYTES // max(num_peers, 2), 2 * MAX_FRAME_BYTES)
     return [
         ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
         # Compression is off, so that a small frame cannot expand to fill the memory.
         ("grpc.compression_enabled_algorithms_bitset", 1),
         ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", window),
+        # The smaller windows that `frames.py` grants decide how much of this is used.
+        ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
         # At the coordinator, gRPC also uses this value as the socket's
         # `TCP_USER_TIMEOUT`, after which the kernel drops a connection with
         # unacknowledged data. It does not set that option at a site.

@@ -8,6 +8,8 @@ import contextlib
 import hashlib
 import os
 import queue
+import secrets
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,14 +20,25 @@ from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
 from diamond.runtime.federation.network.causes import explain_failure
-from diamond.runtime.federation.network.errors import RefusedError, clean_text
+from diamond.runtime.federation.network.errors import (
+    ForeignServerError,
+    RefusedError,
+    clean_text,
+)
 from diamond.runtime.federation.network.invitation import Invitation, read_invitation
 from diamond.runtime.federation.network.rpc import grpc
+from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.storage import files
 
 ENROLMENT_SECONDS = 20.0
 MAX_PEM_BYTES = 2**14
+# A broken call is replaced at once. If that fails, the next attempts are this far
+# apart.
+RETRY_SECONDS = 0.5
+# These statuses come from the network. Any other is the coordinator's last word.
+_BROKEN = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +89,12 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
         path = folder / f"{stem}.crt"
         pem = path.exists() and files.read_regular(folder, path.name, MAX_PEM_BYTES)
     if not pem or not _is_certificate_of(key, pem):
-        pem = _request_certificate(invited, root, key)
+        try:
+            pem = _request_certificate(invited, root, key)
+        except ForeignServerError as error:
+            # Nothing has shown yet that this invitation ever led to its coordinator.
+            advice = "ask for a new invitation, or exempt the address from inspection"
+            raise RefusedError(f"{error}; {advice}") from None
     elif renews:
         with contextlib.suppress(ConnectionError):
             pem = _request_certificate(invited, root, key)
@@ -211,6 +229,20 @@ class _Line:
         self._channel.close()
 
 
+def _read_until_break(frames: Iterator[bytes], is_first: bool) -> Iterator[bytes]:
+    """Yields a call's frames, and returns if another call can take its place."""
+    has_answered = False
+    try:
+        for frame in frames:
+            has_answered = True
+            yield frame
+    except grpc.RpcError as error:
+        if error.code() not in _BROKEN or (is_first and not has_answered):
+            raise
+    if not has_answered:
+        time.sleep(RETRY_SECONDS)
+
+
 class Connection:
     """A `Link` to the coordinator. Leaving the `with` block delivers what is queued.
 
@@ -221,10 +253,12 @@ class Connection:
             allocated. To end the connection, it raises `ValueError` with a text that
             begins with a verb. The user sees that text after the words "the
             coordinator".
+        spool: Keeps large messages while they arrive. Without one, they take memory.
+        note: Receives the progress of long transfers, on any thread.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
-        RefusedError: If it refuses this site, or has another fingerprint.
+        RefusedError: If it refuses this site.
     """
 
     def __init__(
@@ -232,15 +266,24 @@ class Connection:
         identity: Identity,
         timeout: float,
         check: Callable[[dict[str, Any], Layouts], None],
+        spool: Spool | None = None,
+        note: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._address, self._timeout = identity.address, timeout
+        self._identity, self._timeout = identity, timeout
+        self._name = secrets.token_bytes(16)
         self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
-        self._stream = stream = Stream(timeout, check, self._inbox.put)
-        line = _Line(identity, timeout)
+        transfers = Transfers(spool, "the coordinator", note)
+        self._stream = stream = Stream(
+            timeout,
+            check,
+            self._inbox.put,
+            transfers,
+            redial=lambda: self._dial(rpc.RESUMES_KEY),
+        )
         # The coordinator keeps an ended call open for a moment, to send the reason. A
         # site sends no reason, so its call may be aborted as soon as the stream ends.
         stream.release()
-        stream.start(line.call(rpc.STREAM, stream.write_frames()), line.close)
+        line = self._dial(rpc.OPENS_KEY)
         try:
             if stream.wait_for_answer():
                 return
@@ -253,6 +296,13 @@ class Connection:
             raise line.explain(ending.code(), ending.details())
         is_silent = isinstance(ending, TimeoutError)
         raise line.explain(None, "timed out" if is_silent else "socket closed")
+
+    def _dial(self, key: str) -> _Line:
+        """Gives the stream a call that opens or resumes it, as `key` says."""
+        line = _Line(self._identity, self._timeout)
+        frames = line.call(rpc.STREAM, self._stream.write_frames(), (key, self._name))
+        self._stream.attach(_read_until_break(frames, key == rpc.OPENS_KEY), line.close)
+        return line
 
     def __enter__(self) -> Self:
         return self
@@ -278,6 +328,18 @@ class Connection:
         """Queues a message without blocking, or drops it if the connection is lost."""
         self._stream.send(message)
 
+    def estimate_sent_bytes(self, message: Message) -> int:
+        """Returns the most that sending a message once adds to `num_sent_bytes`."""
+        return self._stream.transfers.estimate_sent_bytes(message)
+
+    def expect(self, kind: str, name: str) -> None:
+        """Has the next message of a kind complete the spool's file `name`."""
+        self._stream.expect(kind, name)
+
+    def abandon_transfer(self) -> None:
+        """Ends the connection at once if closing it would wait for a transfer."""
+        self._stream.abandon_transfer()
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return not self._inbox.empty()
@@ -300,7 +362,7 @@ class Connection:
 
     def _explain(self, ending: Any) -> Exception:
         """Returns the error that the user sees for the cause of a stream's end."""
-        coordinator = f"the coordinator at {self._address}"
+        coordinator = f"the coordinator at {self._identity.address}"
         reason = "it has stopped, or the network has failed"
         if isinstance(ending, grpc.RpcError):
             details = clean_text(ending.details() or "")

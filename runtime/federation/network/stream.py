@@ -1,38 +1,37 @@
-"""Runs one end of a connection: it frames messages, sends heartbeats, and closes.
+"""Runs one end of a connection: it sends heartbeats, survives breaks, and closes.
 
-A frame is one gRPC message, and its first byte says what follows:
+A *stream* carries messages in both directions, as the frames of `frames.py`. Any frame
+shows that the peer is alive, so a large message on a slow link causes no timeout. Each
+end starts with a BEAT, and then beats often enough that the other does not time out.
 
-    DATA   the next bytes of a message; no frame has bytes of two messages
-    BEAT   a heartbeat, with the number of DATA frames that its sender has read, and
-           its sender's timeout in seconds; a timeout of 0 asks for a BEAT at once
-    BYE    no content; it is the last frame, and its receiver ends the call
-
-Any frame shows that the peer is alive. Frames are small, so they keep arriving while a
-large message crosses a slow link, and the connection does not time out. Each end starts
-with a BEAT, and then beats often enough that the other end does not time out.
+A stream outlives the gRPC *call* that carries it. If the network breaks the call, the
+site makes a new one. Each end's first BEAT then says how many frames it has read, and
+the other goes on from there. No message is lost or repeated, so the owners notice
+nothing.
 """
 
 import collections
 import math
-import struct
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
-from diamond.runtime.actors.messages import (
-    Layouts,
-    MalformedError,
-    Message,
-    decode_message,
-    encode_message,
-)
+from diamond.runtime.actors.messages import MalformedError, Message
 from diamond.runtime.federation.network import limits, traffic
+from diamond.runtime.federation.network.frames import (
+    BEAT,
+    BEAT_FIELDS,
+    BYE,
+    DATA,
+    MAX_FRAME_BYTES,
+    WINDOW_BYTES,
+    Buffers,
+    SentFrames,
+    Windows,
+)
+from diamond.runtime.federation.network.transfers import CheckFn, Transfers
 
-DATA, BEAT, BYE = b"D", b"H", b"B"
-BEAT_FIELDS = struct.Struct(">Qf")
-CHUNK_BYTES = 2**16  # A frame of this size takes a quarter of a second at 2 Mbit/s.
-MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
 # After a network outage, TCP may wait as long as the outage lasted before it sends
 # again. The silence is then twice the outage, plus the time between two beats. With
 # this many beats in each span of the timeout, a connection survives an outage of a
@@ -52,18 +51,33 @@ DELAY_HALF_LIFE = 600.0
 # After a `Stream` has ended, the gRPC call that carried it stays open for up to this
 # long, so that the call's final status can tell the peer the reason.
 LAST_WORDS_SECONDS = 5.0
+# A broken call looks the same whether the link has failed or the peer was killed. So
+# that a dead peer holds nobody up for long, a new call has to come within this share of
+# the timeout. During a transfer, more is at stake, and it has the whole timeout.
+RETURN_SHARE = 1 / 3
+# A link that gets a new address breaks no call, but only falls silent. The site
+# therefore tries a new call after this share of the timeout.
+REDIAL_SHARE = 1 / 2
+# An end confirms frames this often in a window, so that its peer never has to pause.
+BEATS_PER_WINDOW = 4
 
 
 class ClosedError(Exception):
     """One of the ends has closed the stream on purpose."""
 
 
-class Stream:
-    """Carries messages over a two-way gRPC call, for a site or for the coordinator.
+class _Call(NamedTuple):
+    number: int
+    frames: Iterator[bytes]
+    cancel: Callable[[], object]
 
-    The *owner* is the `Hub` or `Connection` that has made the stream. It passes
-    `write_frames()` to gRPC as the frames to send, and passes the frames that gRPC
-    receives to `start`.
+
+class Stream:
+    """Carries messages over two-way gRPC calls, for a site or for the coordinator.
+
+    The *owner* is the `Hub` or `Connection` that has made the stream. For each call, it
+    passes `write_frames()` to gRPC as the frames to send, and then passes the frames
+    that gRPC receives to `attach`.
 
     Args:
         timeout: Seconds of silence after which the stream ends with `TimeoutError`.
@@ -71,22 +85,41 @@ class Stream:
             the arrays are allocated. If it raises, the stream ends.
         deliver: Gets each message and, last, the exception that ended the stream. It
             must not block. The owner calls `mark_read` for each message that it takes.
-        num_peers: How many streams share the owner's memory for unread messages.
+        transfers: Encodes and decodes the messages.
+        windows: Is shared by all streams of the owner.
+        peer: This stream's index in `windows`.
+        redial: At a site, makes and attaches a new call.
 
     Attributes:
         ending: Why the stream has ended, or None while it is open.
+        moved_at: The monotonic time at which a message last made progress, in either
+            direction. Heartbeats do not count.
     """
 
     def __init__(
         self,
         timeout: float,
-        check: Callable[[dict[str, Any], Layouts], None],
+        check: CheckFn,
         deliver: Callable[[Message | Exception], None],
-        num_peers: int = 1,
+        transfers: Transfers | None = None,
+        *,
+        windows: Windows | None = None,
+        peer: int = 0,
+        redial: Callable[[], object] | None = None,
     ) -> None:
-        self._max_unread_bytes = limits.MAX_UNREAD_BYTES // num_peers
         self._timeout, self._check, self._deliver = timeout, check, deliver
+        self.transfers = transfers or Transfers()
+        self._windows, self._peer = windows or Windows(), peer
+        self._max_unread_bytes = limits.MAX_UNREAD_BYTES // self._windows.num_peers
+        self._redial = redial
         self.ending: Exception | None = None
+        self.moved_at = -math.inf
+        self._threads = [
+            threading.Thread(target=work, daemon=True)
+            for work in (self._read, self._watch)
+        ]
+        # Only one call's thread at a time takes frames from the outbox.
+        self._writing = threading.Lock()
         # This lock guards all the attributes that follow.
         self._changed = threading.Condition()
         self._outbox: collections.deque[Iterator[bytes]] = collections.deque()
@@ -100,40 +133,71 @@ class Stream:
         # `hurry` sets this, and the next tick clears it, so each call of `hurry`
         # applies to one tick only.
         self._patience: float | None = None
-        self._num_written = self._num_confirmed = self._num_read = 0  # DATA frames
+        self._sent = SentFrames()
+        self._num_read = 0  # DATA frames
+        # These are the bytes read on the present call, and the count at which the peer
+        # needs the next confirmation.
+        self._carried = self._confirm_at = 0
+        # The peer grants this with each beat. It is None until a call's first beat.
+        self._window: int | None = None
+        self._num_calls = 0
+        self._call = _Call(0, iter(()), lambda: None)
+        # This is how long the present silence had lasted when its call broke.
+        self._broken_after = math.inf
+        self._must_repeat = self._has_said_bye = False
         self._frame_bytes = self._acknowledgement_bytes = 0
         self._has_ended, self._is_released = threading.Event(), threading.Event()
+        self._queue(self.transfers.list_unfinished())
 
     @property
     def num_sent_bytes(self) -> int:
         """An estimate of what this end has sent, with all that the network adds."""
-        return traffic.HANDSHAKE_BYTES + self._frame_bytes + self._acknowledgement_bytes
+        return self._frame_bytes + self._acknowledgement_bytes
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the stream is waiting for a new call."""
+        return self._broken_after < math.inf
 
     @property
     def num_queued(self) -> int:
         """The messages that wait to be sent, or are being sent."""
         return len(self._outbox)
 
-    def start(self, frames: Iterator[bytes], cancel: Callable[[], object]) -> None:
-        """Starts the threads that read `frames` and watch for silence.
+    def attach(self, frames: Iterator[bytes], cancel: Callable[[], object]) -> None:
+        """Reads from the call for which `write_frames` was last called.
 
-        `cancel` aborts the gRPC call. It is called after the stream has ended, as soon
-        as `release` allows it or `LAST_WORDS_SECONDS` have passed.
+        Args:
+            frames: What the call receives. If they just end, the call counts as broken.
+                If they raise an error, the stream ends with it.
+            cancel: Aborts the call. It is called when another call takes over. It is
+                also called after the stream has ended, as soon as `release` allows it
+                or `LAST_WORDS_SECONDS` have passed.
         """
-        self._threads = [
-            threading.Thread(target=self._read, args=[frames], daemon=True),
-            threading.Thread(target=self._watch, args=[cancel], daemon=True),
-        ]
-        for thread in self._threads:
-            thread.start()
+        with self._changed:
+            former, self._call = self._call, _Call(self._num_calls, frames, cancel)
+            self._changed.notify_all()
+        former.cancel()
+        if not former.number:
+            for thread in self._threads:
+                thread.start()
 
     def send(self, message: Message) -> None:
         """Queues a message, or drops it if the stream is over."""
         # The message is encoded on this thread, so that an error reaches the caller.
-        buffers = encode_message(message)
+        self._queue(self.transfers.encode(message))
+
+    def expect(self, kind: str, name: str) -> None:
+        """Has the peer's next message of a kind complete the spool's file `name`.
+
+        This must precede the request for that message.
+        """
+        self._queue(self.transfers.expect(kind, name))
+
+    def _queue(self, buffers: Buffers) -> None:
         with self._changed:
             if self.ending is None and not self._is_closing:
-                self._outbox.append(_cut_into_frames(buffers))
+                self._outbox.append(self._sent.cut(buffers))
                 self._changed.notify_all()
 
     def mark_read(self) -> None:
@@ -155,6 +219,11 @@ class Stream:
                 self._is_closing = True
                 self._outbox.append(iter([BYE]))
                 self._changed.notify_all()
+
+    def abandon_transfer(self) -> None:
+        """Ends the stream at once if closing it would wait for a transfer."""
+        if self.transfers.is_under_way:
+            self.end(EOFError())
 
     def wait_for_answer(self) -> bool:
         """Waits for the peer's first beat. Returns False if the stream ends first."""
@@ -197,31 +266,69 @@ class Stream:
             thread.join()
 
     def write_frames(self) -> Iterator[bytes]:
-        """Yields the frames to send, blocking between them, until the stream ends."""
+        """Returns a new call's frames, which end with the stream or the next call."""
+        with self._changed:
+            self._num_calls += 1
+            self._window = None
+            self._must_repeat = True
+            self._carried = 0
+            self._last_beat = -math.inf
+            self._changed.notify_all()
+            return self._write(self._num_calls)
+
+    def _write(self, number: int) -> Iterator[bytes]:
+        try:
+            while True:
+                with self._writing:
+                    if (frame := self._wait_for_frame(number)) is None:
+                        return
+                    self._frame_bytes += traffic.estimate_frame_bytes(len(frame))
+                yield frame
+        except Exception as error:  # gRPC would only cancel the call.
+            self.end(error)
+
+    def _wait_for_frame(self, number: int) -> bytes | None:
+        """Returns the next frame for a call, or None if that call is over."""
         while True:
             with self._changed:
-                if self.ending is not None:
-                    return
+                if self.ending is not None or number != self._num_calls:
+                    return None
                 interval = max(self._peer_timeout / BEATS_PER_TIMEOUT, MIN_BEAT_SECONDS)
-                now = time.monotonic()
-                if now >= self._last_beat + interval or self._must_ask:
-                    timeout = 0 if self._must_ask else self._timeout
-                    frame = BEAT + BEAT_FIELDS.pack(self._num_read, timeout)
-                    self._last_beat, self._must_ask = now, False
-                elif not self._outbox:
-                    self._changed.wait(self._last_beat + interval - now)
+                pause = self._last_beat + interval - time.monotonic()
+                if pause <= 0 or self._must_ask:
+                    return self._make_beat()
+                # Only the peer's first beat tells which frames it lacks.
+                if self._window is not None:
+                    if self._must_repeat:
+                        self._must_repeat = False
+                        self._sent.rewind()
+                    if self._sent.to_repeat:
+                        return self._sent.to_repeat.popleft()
+                if not self._outbox or self._sent.num_bytes >= (self._window or 0):
+                    self._changed.wait(pause)
                     continue
-                elif frame := next(self._outbox[0], b""):
-                    self._num_written += frame.startswith(DATA)
-                else:
+                frames = self._outbox[0]
+            # This may hash or read from the disk, for which no other thread should
+            # wait.
+            frame = next(frames, None)
+            with self._changed:
+                if frame is not None:
+                    self._has_said_bye = frame == BYE
+                    self._sent.add(frame)
+                    return frame
+                if self._outbox:  # The end of the stream empties it.
                     self._outbox.popleft()
-                    continue
-                self._frame_bytes += traffic.estimate_frame_bytes(len(frame))
-            yield frame
 
-    def _read(self, frames: Iterator[bytes]) -> None:
+    def _make_beat(self) -> bytes:
+        timeout = 0 if self._must_ask else self._timeout
+        window = self._windows.grant(self._peer, self._carried)
+        self._confirm_at = self._carried + window // BEATS_PER_WINDOW
+        self._last_beat, self._must_ask = time.monotonic(), False
+        return BEAT + BEAT_FIELDS.pack(self._num_read, timeout, window)
+
+    def _read(self) -> None:
         """Delivers messages until the stream ends."""
-        chunks, chunk, size = self._read_chunks(frames), memoryview(b""), 0
+        chunks, chunk, size = self._read_calls(), memoryview(b""), 0
 
         def read_into(buffer: memoryview) -> None:
             nonlocal chunk, size
@@ -235,7 +342,7 @@ class Stream:
         try:
             while True:
                 size = 0
-                message = decode_message(read_into, self._check)
+                message = self.transfers.decode(read_into, self._check)
                 if chunk:
                     raise MalformedError("it is longer than its header says")
                 with self._changed:
@@ -243,7 +350,7 @@ class Stream:
                         return
                     # Once the stream is closing, the owner takes no more messages, so
                     # they are discarded.
-                    if not self._is_closing:
+                    if message and not self._is_closing:
                         self._unread_sizes.append(size)
                         self._deliver(message)
                     del message
@@ -260,41 +367,81 @@ class Stream:
         )
         return not is_full or self._is_closing or self.ending is not None
 
-    def _read_chunks(self, frames: Iterator[bytes]) -> Iterator[memoryview]:
-        """Yields the contents of DATA frames, and handles the other frames.
+    def _read_calls(self) -> Iterator[memoryview]:
+        """Yields the contents of the DATA frames of one call after the other.
 
         The end of the stream is always signalled by an exception.
         """
-        rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
         while self.ending is None:
-            self._silent_seconds, self._is_listening = 0.0, True
-            frame = next(frames, None)
-            self._is_listening = False
-            due = min(self._asked_after, self._timeout / BEATS_PER_TIMEOUT)
-            self._longest_delay = max(self._longest_delay, self._silent_seconds - due)
-            self._asked_after = math.inf
-            if frame is None:
+            call = self._call
+            yield from self._read_chunks(call.frames, call.number)
+            self._broken_after = min(self._broken_after, self._silent_seconds)
+            # A peer that has read a BYE ends the call on purpose.
+            if self._has_said_bye or self.ending is not None:
                 break
-            size = len(frame)
-            self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
-            while size < MAX_FRAME_BYTES and not rate.allows():
-                time.sleep(1 / limits.MESSAGES_PER_SECOND)
-            if frame.startswith(DATA):
-                self._num_read += 1
-                yield memoryview(frame)[len(DATA) :]
-            elif frame.startswith(BEAT) and size == len(BEAT) + BEAT_FIELDS.size:
-                self._hear_beat(*BEAT_FIELDS.unpack_from(frame, len(BEAT)))
-            elif frame == BYE:
-                raise ClosedError
-            else:
-                raise MalformedError("a frame is of no known type")
+            if self._redial:
+                self._redial()
+            with self._changed:
+                while self._call is call and self.ending is None:
+                    self._changed.wait()
+        if self._redial:  # The watching thread may have aborted only an earlier call.
+            self._call.cancel()
         raise EOFError
 
-    def _hear_beat(self, num_confirmed: int, peer_timeout: float) -> None:
+    def _read_chunks(
+        self, frames: Iterator[bytes], number: int
+    ) -> Iterator[memoryview]:
+        """Yields the contents of one call's DATA frames, and handles its others."""
+        rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
+        while self.ending is None:
+            self._is_listening = True
+            frame = next(frames, None)
+            with self._changed:
+                # Once a newer call has told the peer how far this end has read, the
+                # peer repeats the frames that are left in this one.
+                if frame is None or number != self._num_calls:
+                    return
+                self._hear(frame)
+            while len(frame) < MAX_FRAME_BYTES and not rate.allows():
+                time.sleep(1 / limits.MESSAGES_PER_SECOND)
+            if frame.startswith(DATA):
+                yield memoryview(frame)[len(DATA) :]
+
+    def _hear(self, frame: bytes) -> None:
+        """Ends the present silence, and counts a frame or acts on it."""
+        due = min(self._asked_after, self._timeout / BEATS_PER_TIMEOUT)
+        self._longest_delay = max(self._longest_delay, self._silent_seconds - due)
+        self._silent_seconds, self._is_listening = 0.0, False
+        self._asked_after = self._broken_after = math.inf
+        size = len(frame)
+        self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
+        if frame.startswith(DATA):
+            self._num_read += 1
+            self._carried += size
+            self.moved_at = time.monotonic()
+            if self._carried >= self._confirm_at:
+                self._windows.note_busy(self._peer)
+                self._last_beat = -math.inf
+                self._changed.notify_all()
+        elif frame.startswith(BEAT) and size == len(BEAT) + BEAT_FIELDS.size:
+            self._hear_beat(*BEAT_FIELDS.unpack_from(frame, len(BEAT)))
+        elif frame == BYE:
+            raise ClosedError
+        else:
+            raise MalformedError("a frame is of no known type")
+
+    def _hear_beat(self, num_confirmed: int, peer_timeout: float, window: int) -> None:
         """Takes note of how far the peer has read, and of how often it needs a beat."""
         with self._changed:
-            if self._num_confirmed < num_confirmed <= self._num_written:
-                self._num_confirmed, self._stalled_seconds = num_confirmed, 0.0
+            if self._sent.confirm(num_confirmed):
+                self._stalled_seconds = 0.0
+                # A last confirmation may come a whole beat after the last byte, and
+                # would give a peer that hangs that much more time.
+                if self._sent.num_bytes or self._outbox:
+                    self.moved_at = time.monotonic()
+            if self._window is None:
+                self._acknowledgement_bytes += traffic.HANDSHAKE_BYTES
+            self._window = min(window, WINDOW_BYTES)
             if 0 < peer_timeout < self._peer_timeout:
                 self._peer_timeout = peer_timeout
             if peer_timeout == 0:
@@ -302,7 +449,7 @@ class Stream:
             self._has_answer = True
             self._changed.notify_all()
 
-    def _watch(self, cancel: Callable[[], object]) -> None:
+    def _watch(self) -> None:
         """Ends the stream if it falls silent, and aborts the call after any end."""
         # Ticks are counted instead of reading a clock, so that time during which this
         # process was suspended does not count as the peer's silence.
@@ -310,7 +457,7 @@ class Stream:
         while not self._has_ended.wait(tick):
             self._count_tick(tick)
         self._is_released.wait(LAST_WORDS_SECONDS)
-        cancel()
+        self._call.cancel()
 
     def _count_tick(self, tick: float) -> None:
         """Adds a tick to the silence, and ends a stream that is silent too long."""
@@ -319,6 +466,7 @@ class Stream:
         self._longest_delay *= 0.5 ** (tick / DELAY_HALF_LIFE)
         limit, patience, self._patience = self._timeout, self._patience, None
         with self._changed:
+            self._sent.age(tick / self._peer_timeout)
             if patience is not None and self._is_listening:
                 if self._asked_after == math.inf:
                     self._asked_after, self._must_ask = self._silent_seconds, True
@@ -328,32 +476,14 @@ class Stream:
                 # delay.
                 delay = max(limit / ANSWERS_PER_TIMEOUT, 2 * self._longest_delay)
                 limit = min(limit, max(patience, self._asked_after + delay))
-        if self._silent_seconds >= limit or self._stalled_seconds >= self._timeout:
-            self.end(TimeoutError(limit))
-
-
-def estimate_sent_bytes(message: Message) -> int:
-    """Returns what sending a message adds to `num_sent_bytes`.
-
-    Example:
-        >>> from diamond.runtime.actors.messages import RawMessage
-        >>> estimate_sent_bytes(RawMessage({"kind": "done"}))
-        129
-    """
-    num_full, rest = divmod(sum(map(len, encode_message(message))), CHUNK_BYTES)
-    last = traffic.estimate_frame_bytes(len(DATA) + rest) if rest else 0
-    return num_full * traffic.estimate_frame_bytes(MAX_FRAME_BYTES) + last
-
-
-def _cut_into_frames(buffers: Iterable[memoryview]) -> Iterator[bytes]:
-    frame = bytearray(DATA)
-    for buffer in buffers:
-        while buffer:
-            count = MAX_FRAME_BYTES - len(frame)
-            frame += buffer[:count]
-            buffer = buffer[count:]
-            if len(frame) == MAX_FRAME_BYTES:
-                yield bytes(frame)
-                frame = bytearray(DATA)
-    if frame != DATA:
-        yield bytes(frame)
+            silence, broken_after = self._silent_seconds, self._broken_after
+        redial_after = REDIAL_SHARE * self._peer_timeout
+        was_reset = broken_after < redial_after
+        if was_reset and not self.transfers.is_under_way:
+            limit = min(limit, broken_after + RETURN_SHARE * self._timeout)
+        if silence >= limit or self._stalled_seconds >= self._timeout:
+            self.end(EOFError() if was_reset else TimeoutError(limit))
+        elif (
+            self._redial and self._has_answer and redial_after <= silence < broken_after
+        ):
+            self._call.cancel()

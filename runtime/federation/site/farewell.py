@@ -28,13 +28,16 @@ from diamond.runtime.federation.results import (
     get_model_step,
     is_sound,
 )
+from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.study import BaseStudy, Study, count_bytes
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.user_code.model_inputs import CALL
 
 
-def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
+def offer_model(
+    link: Link, step: int, study: Study, models: ModelStore, note: Callable[[str], None]
+) -> None:
     """Says that the site has the model of `step`, and sends it if it is asked to."""
     # The JSON travels as an array, since a tokenizer can exceed the limit of a header.
     inputs = np.frombuffer(encode_inputs(study), np.uint8)
@@ -45,7 +48,8 @@ def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None
         model = models.read_model(step)
         try:
             link.send(protocol.Model([*model, inputs]) if model else protocol.Decline())
-        except QuotaError:
+        except QuotaError as error:
+            note(as_warning(f"the coordinator gets no model from this site: {error}"))
             link.send(protocol.Decline())
         link.receive()
 
@@ -140,9 +144,12 @@ def digest_tokenizer(text: str | None) -> str | None:
 
 
 def obtain_model(
-    link: Link, finish: Message, study: Study, models: ModelStore
-) -> dict[str, Any]:
-    """Fetches the model unless the site has it, and returns the run's result.
+    link: MeteredLink, finish: Message, study: Study, models: ModelStore
+) -> tuple[dict[str, Any], bool]:
+    """Fetches the model unless the site has it.
+
+    Returns:
+        The run's result, and whether the model has come from the coordinator.
 
     Raises:
         RunError: If the coordinator has no model to give.
@@ -153,7 +160,8 @@ def obtain_model(
     step = get_model_step(result)
     is_saved = history and [step, history] in models.list_histories()
     if is_saved and models.has_model(step):
-        return result
+        return result, False
+    link.expect(protocol.Model.kind)
     link.send(protocol.SendModel())
     answer = link.receive()
     if isinstance(answer, protocol.Decline):
@@ -166,4 +174,4 @@ def obtain_model(
         isinstance(answer, protocol.Model) and is_model, "the use of a foreign model"
     )
     models.write_model(step, answer.arrays, result["steps"])
-    return result
+    return result, True

@@ -41,6 +41,7 @@ from diamond.runtime.federation.network.site import (
     copy_key,
     enroll,
 )
+from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.protocol import QuotaError, refuse, require
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.relay import PiecewiseLink
@@ -117,15 +118,18 @@ def join_study(
             raise SetupError(str(error)) from error
         progress.note(f"this is site {identity.site} of `{name}`")
         state = SiteState(identity, run, options, progress, stack)
-        result = _Site(state).attend_until_finished()
+        spool = Spool(run.path)
+        result = _Site(state, spool).attend_until_finished()
+        spool.clear()
         return decode_result(result, run), state.meter.num_bytes
 
 
 class _Site:
     """Connects a site to its coordinator, as often as it takes."""
 
-    def __init__(self, state: SiteState) -> None:
-        self._state, self._backoff = state, 1.0
+    def __init__(self, state: SiteState, spool: Spool) -> None:
+        self._state, self._spool = state, spool
+        self._backoff = 1.0
         self._training: ReplicaSite | StageSite | None = None
         self._max_bytes = 0  # the most that the arrays of one message may have
 
@@ -155,7 +159,13 @@ class _Site:
     def _attend_once(self) -> dict[str, Any]:
         """Attends over one connection, and tells the coordinator if the site fails."""
         state, timeout = self._state, self._state.options.timeout
-        connection = Connection(state.identity, timeout=timeout, check=self._check_size)
+        connection = Connection(
+            state.identity,
+            timeout=timeout,
+            check=self._check_size,
+            spool=self._spool,
+            note=state.progress.note,
+        )
         link = MeteredLink(connection, state.meter, state.audit)
         try:
             with connection:
@@ -164,6 +174,8 @@ class _Site:
                 except ConnectionError:
                     raise
                 except BaseException as error:
+                    # A transfer may have hours left, and goes on after a restart.
+                    connection.abandon_transfer()
                     # Sending fails if the policy's bytes are used up or the audit log
                     # cannot be written. The site then exits without telling the
                     # coordinator why.
@@ -348,8 +360,16 @@ class ReplicaSite:
             raise
         del member  # This frees the member's state on the device.
         state.progress.stop()
-        result = farewell.obtain_model(link, finish, study, self._models)
+        result, was_fetched = farewell.obtain_model(link, finish, study, self._models)
+        state.log_evaluations(result)
+        state.keep_result(result if was_fetched else None)
+        step, note = get_model_step(result), state.progress.note
+        try:
+            with contextlib.suppress(QuotaError):
+                farewell.offer_model(link, step, study, self._models, note)
+        except ConnectionError:
+            if not was_fetched:
+                note("this site has the model, which the coordinator may still lack")
+            raise
         state.keep_result(result)
-        with contextlib.suppress(QuotaError):
-            farewell.offer_model(link, get_model_step(result), study, self._models)
         return result

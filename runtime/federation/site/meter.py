@@ -13,7 +13,6 @@ from pathlib import Path
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.federation.network.site import Connection
-from diamond.runtime.federation.network.stream import estimate_sent_bytes
 from diamond.runtime.federation.protocol import QuotaError, decode_at_site
 from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site.audit import AuditLog
@@ -85,9 +84,13 @@ class MeteredLink:
     def send(self, message: Message) -> None:
         """Queues a message, or raises `QuotaError`."""
         so_far = max(self._meter.num_bytes, self.num_bytes)
-        self._meter.reserve(so_far + estimate_sent_bytes(message))
+        self._meter.reserve(so_far + self._connection.estimate_sent_bytes(message))
         self._audit.add_message(message)
         self._connection.send(message)
+
+    def expect(self, kind: str) -> None:
+        """Keeps the next message of a kind on disk, so that it outlasts a restart."""
+        self._connection.expect(kind, kind)
 
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""

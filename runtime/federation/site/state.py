@@ -164,12 +164,18 @@ class SiteState:
         self.log = self.stack.enter_context(MetricsLog(self.run.metrics, saved_step))
         return saved_step
 
-    def keep_result(self, result: dict[str, Any]) -> dict[str, Any]:
-        """Stores the run's result at the site, and returns it."""
-        # The evaluations of the whole run go into the site's own log, because `predict`
-        # and `export` choose the best checkpoint by them.
+    def log_evaluations(self, result: dict[str, Any]) -> None:
+        """Adds the evaluations of the whole run to the site's own log.
+
+        `predict` and `export` choose the best checkpoint by them.
+        """
         for step, metrics in result["evaluations"]:
             self.log.write_evaluation(step, metrics)
+
+    def keep_result(self, result: dict[str, Any] | None) -> None:
+        """Stores the run's result, or None while the coordinator may need this site.
+
+        A site that has a result does not wait for a coordinator that it cannot reach.
+        """
         self.file.result = result
         self.file.write(self.run.path)
-        return result

@@ -3,9 +3,10 @@
 The model may not fit in the coordinator's memory. It is therefore asked for in parts,
 and each part is written to the checkpoint before the next is asked for. Frozen weights,
 such as the base model under LoRA, do not cross a link: the coordinator makes them as
-the sites did, for one stage at a time. A site that loses its connection goes on with
-the part that is missing. The checkpoint has the model, and no optimizer. If the
-pipeline has replicas that may differ, the model is their mean.
+the sites did, for one stage at a time. The parts also stay in the spool until the
+checkpoint is whole, so that after a restart of either end, only what is missing is
+sent. The checkpoint has the model, and no optimizer. If the pipeline has replicas that
+may differ, the model is their mean.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import DTYPES, Array, Layouts, Message, is_count
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.checkpoints.parts import StreamedStore
+from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.handover import AWAY_SECONDS
@@ -28,10 +30,10 @@ from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL
-from diamond.runtime.federation.stages.study import StageModel, StageStudy
+from diamond.runtime.federation.stages.study import NamedLayouts, StageModel, StageStudy
+from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.system.notes import as_warning
 
 _EXPECT_OFFER = Expected(
     protocol.HasModel.kind, {"inputs": partial(is_count, limit=MAX_INPUTS_BYTES)}
@@ -40,6 +42,10 @@ _EXPECT_OFFER = Expected(
 
 class _StoppedError(Exception):
     """The user has stopped the coordinator, or a site has stayed away too long."""
+
+
+def _count_part(part: NamedLayouts) -> int:
+    return count_bytes([*part.values()])
 
 
 def _average(replicas: Sequence[Array]) -> Array:
@@ -75,7 +81,8 @@ class StageHandover:
         """Saves the model, and then lets the sites go.
 
         This also returns if a site that is needed has been away for `AWAY_SECONDS`. A
-        site is dropped if it leaves a message unanswered for `patience` seconds.
+        site is dropped if it owes an answer, and its messages make no progress for
+        `patience` seconds.
         """
         self._should_stop, self._patience = should_stop, patience
         record, reception = self._record, self._reception
@@ -89,12 +96,6 @@ class StageHandover:
                     record.served = sorted({*record.served, site})
                     reception.save_record()
                     reception.send(guest, protocol.Bye())
-        if not record.has_model:
-            warning = as_warning(
-                f"the model of step {self._step:,} is not saved here: serve again, "
-                "and have all sites join"
-            )
-            reception.note(warning)
 
     def _save_model(self) -> None:
         """Writes the checkpoint of the final model, and how to prepare its inputs."""
@@ -121,18 +122,27 @@ class StageHandover:
     def _iter_arrays(self, models: Sequence[StageModel]) -> Iterator[tuple[str, Any]]:
         """Yields each array of the model with its name, stage by stage."""
         yield "step", np.asarray(self._step, np.int32)
+        fetched = sum(_count_part(part) for model in models for part in model.parts)
+        unwritten = fetched + sum(_count_part(model.frozen) for model in models)
+        gauge = Gauge("collecting the model", fetched, self._reception.note)
         for stage, model in enumerate(models):
             sites = self._study.list_suppliers(stage)
             label = f"site{'s' * (len(sites) > 1)} {self._reception.label(*sites)}"
             self._reception.note(f"training has ended; fetching from {label}")
             for index, part in enumerate(model.parts):
                 copies = [self._fetch(x, index, [*part.values()]) for x in sites]
+                gauge.add(_count_part(part))
+                # The checkpoint matters more than the parts that a restart would need.
+                if not self._reception.spool.has_room(unwritten):
+                    self._reception.spool.clear()
                 for name, *replicas in zip(part, *copies, strict=True):
                     yield name, _average(replicas)
+                unwritten -= _count_part(part)
             if model.frozen:
                 arrays = leaves.to_arrays(self._study.init(stage))
                 yield from ((name, arrays.pop(name)) for name in model.frozen)
                 arrays.clear()
+                unwritten -= _count_part(model.frozen)
 
     def _fetch(self, site: int, index: int, layouts: Layouts) -> Sequence[Array]:
         """Returns one part of a stage, and asks again whenever the site reconnects."""
@@ -142,6 +152,8 @@ class StageHandover:
                 guest, size = self._waiting.pop(site)
                 inputs: Layouts = [("uint8", (size,))] if has_inputs else []
                 expected = Expected(protocol.Model.kind, {}, layouts + inputs)
+                name = f"model-{site}-{index}"
+                self._reception.hub.expect(guest.connection, expected.kind, name)
                 self._ask(guest, protocol.SendPart(index), expected)
             if not (model := self._receive(site)):
                 continue
@@ -170,8 +182,8 @@ class StageHandover:
         for guest in reception.list_ready():
             if guest.connection not in self._asked_at:
                 self._ask(guest, self._finish, _EXPECT_OFFER)
-            elif now > self._asked_at[guest.connection] + self._patience:
-                reception.drop(guest, protocol.describe_silence(self._patience))
+            asked_at = self._asked_at[guest.connection]
+            reception.drop_if_hung(guest, asked_at, self._patience)
         match reception.receive(POLL_SECONDS):
             case guest, protocol.SiteReady() as ready:
                 reception.admit(guest, ready, self._study)

@@ -148,8 +148,11 @@ class StageSite:
             [finish] = finished.args
         progress.stop()
         require(is_sound(finish), "more after the last step")
+        self._state.keep_result(None)
         self._hand_in(link, get_model_step(finish.result), finish.history)
-        return self._state.keep_result(finish.result)
+        self._state.log_evaluations(finish.result)
+        self._state.keep_result(finish.result)
+        return dict(finish.result)
 
     def _list_saved(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint."""

@@ -68,7 +68,7 @@ class StageTransport:
     Args:
         study: The planned run.
         reception: Delivers the sites' messages, and has the record of checkpoints.
-        patience: Seconds for which a connected site may hold up the others.
+        patience: Seconds for which no message of any site may make progress.
 
     Attributes:
         leaver: None, since only the sites of a private run ask for a pause.
@@ -226,13 +226,22 @@ class StageTransport:
         One such site silences all stages, so silence does not tell which it is. All are
         therefore told to roll back, and the one that does not answer is dropped.
         """
-        now = self.now()
-        for member, site in self._members.items():
-            if site.allowance and now > self._heard_at + self._patience:
+        reception, patience = self._reception, self._patience
+        # One stage's long message keeps all the others waiting, however sound they are.
+        stalled = [
+            reception.hub.is_stalled(site.guest.connection, self._heard_at, patience)
+            for site in self._members.values()
+            if site.allowance
+        ]
+        if stalled and all(stalled):
+            reception.note(
+                f"no stage has sent or received anything for {patience:g} s, so all go "
+                "back to their checkpoint; if they are only slow, raise --patience"
+            )
+            for member in self._members:
                 self.send(member, Rollback())
-            elif now > site.recalled_at + self._patience and not site.guest.dropped_for:
-                reason = protocol.describe_silence(self._patience)
-                self._reception.drop(site.guest, reason)
+        for site in self._members.values():
+            reception.drop_if_hung(site.guest, site.recalled_at, patience)
 
     def _welcome(self, member: int, guest: Guest, ready: protocol.SiteReady) -> None:
         """Passes a ready site on, unless it could not resume with the others."""

@@ -40,8 +40,7 @@ def test_an_answer_must_be_later_than_it_has_been(earlier, patience, limit):
         yield b"Dx"
         assert count_ticks(stream, patience) == limit
 
-    with pytest.raises(EOFError):
-        list(stream._read_chunks(trickle()))
+    assert list(stream._read_chunks(trickle(), 0)) == [b"x"]
 
 
 def test_a_peer_that_is_asked_beats_at_once():
@@ -50,8 +49,7 @@ def test_a_peer_that_is_asked_beats_at_once():
     next(questions), next(answers)
     ours._is_listening = True
     count_ticks(ours, math.inf, 1)
-    with pytest.raises(EOFError):
-        next(theirs._read_chunks(iter([next(questions)])))
+    assert not list(theirs._read_chunks(iter([next(questions)]), 1))
     assert studies.run_in_background(answers.__next__).result(30).startswith(BEAT)
 
 

@@ -230,7 +230,7 @@ def test_a_coordinator_with_another_fingerprint_learns_nothing(run, tmp_path):
         with pytest.raises(RefusedError, match="not match the invitation's finger"):
             run.enroll(0, address)
         identity = dataclasses.replace(run.enroll(0), address=address)
-        assert_refused(other, identity, "fingerprint")
+        assert_refused(other, identity, "fingerprint", UnreachableError)
         assert other.notes == []
 
 
@@ -246,7 +246,7 @@ def test_a_site_cannot_pose_as_the_coordinator(run, tmp_path, monkeypatch):
         )
         with serving(tmp_path / "other") as other:
             identity = dataclasses.replace(victim, address=other.address)
-            assert_refused(other, identity, "fingerprint")
+            assert_refused(other, identity, "fingerprint", UnreachableError)
 
 
 def test_another_protocol_version_is_named_and_burns_nothing(run, monkeypatch):
@@ -254,7 +254,7 @@ def test_another_protocol_version_is_named_and_burns_nothing(run, monkeypatch):
     with monkeypatch.context() as patch:
         newer = type("newer", (), vars(rpc) | {"PROTOCOL_VERSION": 99})
         patch.setattr(site, "rpc", newer)
-        assert_refused(run, identity, "protocol version 99, and the coordinator 1")
+        assert_refused(run, identity, "protocol version 99, and the coordinator 2")
         with pytest.raises(RefusedError, match="install the same version"):
             enroll(word, run.folder / "first")
     assert enroll(word, run.folder / "second").site == 1

@@ -14,10 +14,9 @@ import pytest
 
 from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
-from diamond.runtime.federation.network import hub, limits, stream
+from diamond.runtime.federation.network import frames, hub, limits, stream
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.site import Connection
-from diamond.runtime.federation.network.stream import estimate_sent_bytes
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
 from tests.helpers.transports import wait_until
 
@@ -25,9 +24,9 @@ LARGE = np.arange(2**21, dtype=np.float32)  # twice what gRPC takes in one messa
 
 
 def test_messages_keep_their_order_and_their_bits(tmp_path):
-    empty = RawMessage({"kind": "a"}, [np.zeros(10000, np.uint8)])
-    fills_a_frame = stream.CHUNK_BYTES - len(encode_message(empty)[0])
-    payloads = [[], [LARGE, np.zeros((0, 3))], [np.ones(fills_a_frame, np.uint8)]]
+    empty = RawMessage({"kind": "a"}, [np.zeros(1000, np.uint8)])
+    fills_a_frame = frames.MIN_FRAME_BYTES - 1 - len(encode_message(empty)[0])
+    payloads = [[], [np.ones(fills_a_frame, np.uint8)], [LARGE, np.zeros((0, 3))]]
     payloads += [[np.array(1.5, ml_dtypes.bfloat16), np.eye(2, dtype=bool)]]
     with serving(tmp_path) as run, run.connected(run.enroll(2)) as (link, number):
         for arrays in payloads:
@@ -74,7 +73,7 @@ def test_a_closing_hub_gives_up_on_a_site_that_beats_but_does_not_read(tmp_path)
         for _ in range(limits.MAX_UNREAD_MESSAGES + 1):
             run.hub.send(number, HELLO)
         end = run.hub._connections[number].stream
-        link._stream._hear_beat(0, 0.5)
+        link._stream._hear_beat(0, 0.5, frames.WINDOW_BYTES)
         end._timeout = 0.5
     assert isinstance(end.ending, TimeoutError)
     link._stream.end(EOFError())
@@ -137,7 +136,11 @@ def test_a_site_that_sends_no_frame_is_dropped(tmp_path):
                 assert run.hear().content.startswith("sent a malformed message: ")
 
 
-def test_a_site_refuses_what_its_check_refuses_and_keeps_the_reason(tmp_path):
+def test_a_site_refuses_what_its_check_refuses_and_keeps_the_reason(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(stream, "RETURN_SHARE", 0)
+
     def check(header, layouts):
         raise ValueError("asked for secrets")
 
@@ -228,7 +231,7 @@ def test_an_idle_site_beats_as_often_as_the_hub_needs(tmp_path, monkeypatch):
 
 
 def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path):
-    message = RawMessage({"kind": "a"}, [np.zeros(150_000, np.uint8)])
+    message = RawMessage({"kind": "a"}, [np.zeros(100_065, np.uint8)])
     with (
         serving(tmp_path, timeout=1e6) as run,
         run.connected(run.enroll(0), 1e6) as (link, _),
@@ -236,8 +239,8 @@ def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path):
         before = link.num_sent_bytes
         link.send(message)
         run.hear()
-        assert link.num_sent_bytes - before == estimate_sent_bytes(message)
-    assert 1.04 < estimate_sent_bytes(message) / 150_000 < 1.06
+        assert link.num_sent_bytes - before == link.estimate_sent_bytes(message)
+    assert 1.04 < link.estimate_sent_bytes(message) / 100_065 < 1.06
 
 
 def test_reconnecting_leaves_nothing_behind(tmp_path):

@@ -3,7 +3,7 @@
 import json
 import shutil
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from types import SimpleNamespace
 
 import jax
@@ -15,6 +15,7 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.stages import step
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages import site as stage_site
@@ -29,7 +30,7 @@ from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND, TEXT, Run, simulate, write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fp64")]
+pytestmark = pytest.mark.usefixtures("fp64")
 CASES = {
     "tied": {
         "layers": 3,
@@ -87,7 +88,23 @@ def read_served_run(study):
     return Run(job, study.folder / "all", [*map(json.loads, lines)], 0.0)
 
 
+@pytest.mark.whole_run
+def test_a_restarted_coordinator_fetches_only_the_missing_parts(tmp_path, monkeypatch):
+    def count_and_stop(gauge, num_bytes):
+        sizes[gauge._title.split(" from")[0]].append(num_bytes)
+        if gauge._title.startswith("collecting") and len(sizes[gauge._title]) == 9:
+            kill()
+
+    study, sizes = open_study(tmp_path, monkeypatch), defaultdict(list)
+    monkeypatch.setattr(Gauge, "add", count_and_stop)
+    study.train()
+    read_served_run(study).assert_equal_to_mesh()
+    assert study.coordinator.count("listening") == 2
+    assert len(sizes["receiving weights"]) == len(sizes["collecting the model"]) - 9
+
+
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(
     name, tmp_path, monkeypatch
 ):
@@ -117,6 +134,7 @@ def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(
     assert all("reveal it too" in text for text in (first, last))
 
 
+@pytest.mark.slow
 def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch):
     study = open_study(tmp_path, monkeypatch, train="clip = 0.5; checkpoint = 2")
     compiled, warm_up = Counter(), stage_site.warm_up_stage
@@ -142,6 +160,7 @@ def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch)
         study.serve()
 
 
+@pytest.mark.slow
 def test_a_batch_is_skipped_and_the_best_step_is_handed_in(tmp_path, monkeypatch):
     def read_loss(metrics, index):
         loss = np.nan if index == 3 and not failed else metrics["loss"]
@@ -183,6 +202,7 @@ def assert_bits_of_launch(study):
 
 
 @pytest.mark.parametrize("name", REPLICAS)
+@pytest.mark.slow
 def test_served_replicas_give_the_bits_of_launch(name, tmp_path, monkeypatch):
     study = open_replicas(tmp_path, monkeypatch, **REPLICAS[name])
     study.train(num_hosts=4)
@@ -200,6 +220,7 @@ def test_served_replicas_give_the_bits_of_launch(name, tmp_path, monkeypatch):
     assert len(sent.table) == 1 + 4
 
 
+@pytest.mark.slow
 def test_replicas_survive_a_killed_site_and_a_killed_coordinator(tmp_path, monkeypatch):
     study = open_replicas(
         tmp_path,
@@ -225,6 +246,7 @@ def test_replicas_survive_a_killed_site_and_a_killed_coordinator(tmp_path, monke
     assert_bits_of_launch(study)
 
 
+@pytest.mark.slow
 def test_a_sites_policy_refuses_to_be_a_stage_of_a_replica(tmp_path, monkeypatch):
     study = open_replicas(tmp_path, monkeypatch, more="replicas over site { }")
     study.start(lambda: study.join(0, Policy()))
@@ -233,6 +255,7 @@ def test_a_sites_policy_refuses_to_be_a_stage_of_a_replica(tmp_path, monkeypatch
     assert not study.shown
 
 
+@pytest.mark.slow
 def test_without_hosts_each_site_trains_a_whole_pipeline(tmp_path, monkeypatch):
     settings = {"mesh": "site = 2; stage = 2", "more": "replicas over site { }"}
     study = open_study(tmp_path, monkeypatch, **settings)
@@ -242,6 +265,7 @@ def test_without_hosts_each_site_trains_a_whole_pipeline(tmp_path, monkeypatch):
     assert study.coordinator.count("serve with --hosts 4") == 1
 
 
+@pytest.mark.slow
 def test_other_microbatches_are_said_to_move_a_codecs_rounding(tmp_path, monkeypatch):
     study = open_study(tmp_path, monkeypatch, pipeline="compression = rotated", steps=1)
     study.train()
@@ -256,6 +280,7 @@ def test_other_microbatches_are_said_to_move_a_codecs_rounding(tmp_path, monkeyp
         assert "the coordinator\n  tokens and activations leave" in shown["text"]
 
 
+@pytest.mark.slow
 def test_replicas_skip_a_batch_whose_loss_is_not_finite(tmp_path, monkeypatch):
     def read_loss(metrics, index):
         is_first = index == 3 and failures.acquire(blocking=False)
@@ -284,6 +309,7 @@ def open_imported(tmp_path, monkeypatch, num_sites, blocks, train=""):
     return study
 
 
+@pytest.mark.slow
 def test_sites_are_the_stages_of_an_imported_model(tmp_path, monkeypatch):
     study = open_imported(tmp_path, monkeypatch, 2, "mesh { stage = 2 }")
     study.train()
@@ -291,6 +317,7 @@ def test_sites_are_the_stages_of_an_imported_model(tmp_path, monkeypatch):
     assert not study.coordinator.count("step 0: held")
 
 
+@pytest.mark.slow
 def test_pretrained_replicas_are_evaluated_before_they_train(tmp_path, monkeypatch):
     replicas = "replicas over site { consistency = local(every = 3) }"
     blocks = f"mesh {{ site = 2; stage = 2 }}; {replicas}"

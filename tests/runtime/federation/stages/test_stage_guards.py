@@ -2,6 +2,7 @@
 
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import jax
@@ -34,6 +35,7 @@ from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.data import compact
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.serving import choose_serving, recall_hosts
 from diamond.runtime.federation.protocol import PolicyError, SiteDone, SiteReady
 from diamond.runtime.federation.record import Record
@@ -248,12 +250,20 @@ class Coordinator:
         self.record, self.num_queued, self.time = Record(saved=[*saved]), 0, 0.0
         reception = SimpleNamespace(
             record=self.record,
-            hub=SimpleNamespace(count_queued=lambda connection: self.num_queued),
+            hub=SimpleNamespace(
+                count_queued=lambda connection: self.num_queued,
+                is_stalled=lambda connection, since, patience: (
+                    self.time > max(since, self.moved_at) + patience
+                ),
+            ),
             receive=lambda timeout: self.events.popleft() if self.events else None,
             admit=lambda guest, ready, _: setattr(guest, "saved", ready.saved) or True,
             drop=lambda guest, reason: setattr(guest, "dropped_for", reason),
-            **dict.fromkeys(("send", "note", "label", "save_record"), lambda *_: ""),
+            **dict.fromkeys(("send", "label", "save_record"), lambda *_: ""),
         )
+        self.moved_at, self.notes = 0.0, []
+        reception.note = self.notes.append
+        reception.drop_if_hung = partial(Reception.drop_if_hung, reception)
         study = make_study(len(held) // 2)
         self.transport = transport.StageTransport(study, reception, patience=9)
         self.transport.now = lambda: self.time
@@ -330,6 +340,17 @@ def test_the_site_that_hangs_is_the_one_that_is_dropped():
     coordinator.time = 20
     coordinator.transport.receive(0)
     assert [*map(bool, coordinator.reasons)] == [False, True]
+
+
+def test_a_slow_message_is_no_hang_and_a_hang_names_its_option():
+    coordinator = Coordinator().instruct(START)
+    coordinator.time, coordinator.moved_at = 100, 95
+    coordinator.transport.receive(0)
+    assert coordinator.transport.is_training
+    coordinator.time = 105
+    coordinator.transport.receive(0)
+    assert not coordinator.transport.is_training
+    assert "raise --patience" in coordinator.notes[-1]
 
 
 def test_a_run_resumes_from_the_newest_step_that_all_sites_have():

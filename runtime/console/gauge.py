@@ -1,0 +1,48 @@
+"""Tells the user now and then how far a long transfer has come."""
+
+import time
+from collections.abc import Callable
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.console.progress import format_duration
+
+# A transfer that ends before its first note stays unmentioned. Each pause between notes
+# is then twice the one before, up to the longest.
+FIRST_NOTE_SECONDS, LONGEST_PAUSE_SECONDS = 5.0, 60.0
+
+
+class Gauge:
+    """Counts the bytes of one transfer, and notes its rate and the time left.
+
+    Args:
+        title: What is being done, such as "sending weights".
+        total: The transfer's size in bytes.
+        note: Receives the lines for the user.
+    """
+
+    def __init__(self, title: str, total: int, note: Callable[[str], None]) -> None:
+        self._title, self._total, self._note = title, total, note
+        self._num_done = self._num_since_note = 0
+        self._noted_at = time.monotonic()
+        self._pause = FIRST_NOTE_SECONDS
+
+    def skip(self, num_bytes: int) -> None:
+        """Counts bytes that had arrived before, and so tell nothing about the rate."""
+        self._num_done += num_bytes
+
+    def add(self, num_bytes: int) -> None:
+        """Counts bytes that have just crossed the link."""
+        self._num_done += num_bytes
+        self._num_since_note += num_bytes
+        seconds = time.monotonic() - self._noted_at
+        if seconds <= self._pause or not num_bytes or self._num_done >= self._total:
+            return
+        rate = self._num_since_note / seconds
+        left = format_duration((self._total - self._num_done) / rate)
+        self._note(
+            f"{self._title}: {format_bytes(self._num_done)} of "
+            f"{format_bytes(self._total)}, {8e-6 * rate:,.2f} Mbit/s, {left} left"
+        )
+        self._noted_at += seconds
+        self._num_since_note = 0
+        self._pause = min(2 * self._pause, LONGEST_PAUSE_SECONDS)

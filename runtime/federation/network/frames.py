@@ -1,0 +1,146 @@
+"""Cuts messages into frames, and keeps each until the peer has confirmed it.
+
+A frame is one gRPC message, and its first byte says what follows:
+
+    DATA   the next bytes of a message; no frame has bytes of two messages
+    BEAT   a heartbeat, with the number of DATA frames that its sender has read, its
+           sender's timeout in seconds, and the window that its sender grants; a timeout
+           of 0 asks for a BEAT at once
+    BYE    no content; it is the last frame, and its receiver ends the call
+
+The *window* is the number of bytes that an end may send before they are confirmed. When
+a connection breaks, only those bytes have to be sent again.
+"""
+
+import math
+import struct
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+
+from diamond.runtime.federation.network import traffic
+
+DATA, BEAT, BYE = b"D", b"H", b"B"
+BEAT_FIELDS = struct.Struct(">QfI")
+# gRPC shows only whole frames, so a slow link needs small ones to be seen alive. A fast
+# link needs large ones, since each frame costs processor time. The smallest fills two
+# packets, and takes 1.5 seconds at 16 kbit/s.
+MIN_FRAME_BYTES, MAX_FRAME_BYTES = 2860, 2**16 + len(DATA)
+# Between those sizes, this many frames cross within a timeout. The link may thus become
+# a hundred times slower at once, as when all sites start to share it.
+FRAMES_PER_TIMEOUT = 128
+# On a link with a round trip of 100 ms, these windows allow 40 and 670 Mbit/s.
+FIRST_WINDOW_BYTES, WINDOW_BYTES = 2**19, 8 * 2**20
+# A break loses up to a window. The window therefore grows only to this share of what
+# the connection has carried, which bounds the waste on a link that breaks often.
+MAX_LOST_SHARE = 0.1
+# A peer counts as sending for this long after it has used a good part of its window.
+BUSY_SECONDS = 2.0
+
+# These are the bytes of one message. A None among them ends the current frame, so that
+# heartbeats can pass while the following bytes take long to produce.
+Buffers = Iterable[memoryview | None]
+
+
+class SentFrames:
+    """The DATA frames that one end has made, as long as they are not confirmed.
+
+    Attributes:
+        num_bytes: The total size of those frames.
+        to_repeat: Those that were sent on a broken connection, and not again yet.
+    """
+
+    def __init__(self) -> None:
+        self._frames: deque[bytes] = deque()
+        self.to_repeat: deque[bytes] = deque()
+        self.num_bytes = self._num_confirmed = 0
+        # This is about what the link carries within a timeout.
+        self._recent_bytes = 0.0
+
+    def cut(self, buffers: Buffers) -> Iterator[bytes]:
+        """Yields a message's frames, each of the size that suits the link by then."""
+        frame, size = bytearray(DATA), self._choose_size()
+        for buffer in buffers:
+            ends_frame = buffer is None and frame != DATA
+            while buffer or ends_frame:
+                if buffer:
+                    count = size - len(frame)
+                    frame += buffer[:count]
+                    buffer = buffer[count:]
+                if len(frame) == size or ends_frame:
+                    yield bytes(frame)
+                    frame, size = bytearray(DATA), self._choose_size()
+                    ends_frame = False
+        if frame != DATA:
+            yield bytes(frame)
+
+    def _choose_size(self) -> int:
+        size = int(self._recent_bytes / FRAMES_PER_TIMEOUT)
+        return min(max(size, MIN_FRAME_BYTES), MAX_FRAME_BYTES)
+
+    def add(self, frame: bytes) -> None:
+        """Keeps a frame that is about to be sent."""
+        self._frames.append(frame)
+        self.num_bytes += len(frame)
+
+    def confirm(self, num_read: int) -> bool:
+        """Forgets the frames that the peer has read. Returns whether there were any."""
+        count = num_read - self._num_confirmed
+        if not 0 < count <= len(self._frames):
+            return False
+        size = sum(len(self._frames.popleft()) for _ in range(count))
+        self._num_confirmed = num_read
+        self.num_bytes -= size
+        self._recent_bytes += size
+        return True
+
+    def rewind(self) -> None:
+        """Marks all frames to be sent again."""
+        self.to_repeat = self._frames.copy()
+
+    def age(self, num_timeouts: float) -> None:
+        """Lets time pass, unless the link is idle, which says nothing of its rate."""
+        if self._frames:
+            self._recent_bytes *= math.exp(-num_timeouts)
+
+
+class Windows:
+    """Divides two full windows among those peers of one end that are sending.
+
+    gRPC buffers what has arrived and is not read yet, so this bounds that memory.
+
+    Example:
+        >>> windows = Windows(num_peers=64)
+        >>> windows.note_busy(3)
+        >>> [windows.grant(peer, carried=10**9) // 2**10 for peer in (3, 4)]
+        [8192, 256]
+    """
+
+    def __init__(self, num_peers: int = 1) -> None:
+        self.num_peers = num_peers
+        self._busy_until = [-math.inf] * num_peers
+
+    def note_busy(self, peer: int) -> None:
+        """Notes that a peer is sending."""
+        self._busy_until[peer] = time.monotonic() + BUSY_SECONDS
+
+    def grant(self, peer: int, carried: int) -> int:
+        """Returns the window of a peer whose connection has `carried` so many bytes."""
+        now = time.monotonic()
+        are_busy = [now < until for until in self._busy_until]
+        # All idle peers may start at the same moment, as at the end of a round.
+        num_sharing = sum(are_busy) if are_busy[peer] else self.num_peers
+        share = max(2 * WINDOW_BYTES // max(num_sharing, 2), 2 * MAX_FRAME_BYTES)
+        return min(share, max(FIRST_WINDOW_BYTES, int(MAX_LOST_SHARE * carried)))
+
+
+def estimate_network_bytes(num_bytes: int) -> int:
+    """Returns what a message of this size takes on the network, in the smallest frames.
+
+    Example:
+        >>> estimate_network_bytes(26)
+        129
+    """
+    num_full, rest = divmod(num_bytes, MIN_FRAME_BYTES - len(DATA))
+    last = traffic.estimate_frame_bytes(len(DATA) + rest) if rest else 0
+    return num_full * traffic.estimate_frame_bytes(MIN_FRAME_BYTES) + last
