@@ -274,8 +274,47 @@ class BatchNorm(nnx.BatchNorm):
 
     def __call__(self, x: jax.Array) -> jax.Array:  # type: ignore[override]
         """Normalizes `[examples, ..., channels]`."""
-        normed: jax.Array = super().__call__(widen_to_fp32(x))
+        x32 = widen_to_fp32(x)
+        if x.ndim > 2 and not self.use_running_average and is_traced_for_cpu():
+            return self._normalize_images(x32).astype(x.dtype)
+        normed: jax.Array = super().__call__(x32)
         return normed.astype(x.dtype)
+
+    def _normalize_images(self, x: jax.Array) -> jax.Array:
+        """Does what Flax does in training, with a gradient that is faster on a CPU."""
+        dims = tuple(range(x.ndim - 1))
+        moments = jnp.stack([x.mean(dims), jnp.square(x).mean(dims)])
+        if self.axis_name is not None:
+            moments = jax.lax.pmean(moments, self.axis_name)
+        mean, mean_square = moments
+        variance = jnp.maximum(0.0, mean_square - jnp.square(mean))
+        for average, value in ((self.mean, mean), (self.var, variance)):
+            moved = self.momentum * average[...] + (1 - self.momentum) * value
+            average[...] = jax.lax.stop_gradient(moved)
+        assert self.scale is not None
+        assert self.bias is not None
+        factor = jax.lax.rsqrt(variance + self.epsilon) * widen_to_fp32(self.scale[...])
+        vectors = mean, factor, widen_to_fp32(self.bias[...])
+        return _center_and_scale(x, *(jnp.expand_dims(v, dims) for v in vectors))
+
+
+@jax.custom_jvp
+def _center_and_scale(
+    x: jax.Array, mean: jax.Array, factor: jax.Array, bias: jax.Array
+) -> jax.Array:
+    return (x - mean) * factor + bias
+
+
+@_center_and_scale.defjvp
+def _center_and_scale_jvp(
+    primals: tuple[jax.Array, ...], tangents: tuple[jax.Array, ...]
+) -> tuple[jax.Array, jax.Array]:
+    x, mean, factor, _ = primals
+    d_x, d_mean, d_factor, d_bias = tangents
+    # With the terms in this order, the gradient sums only `dy` and `dy * x` over the
+    # pixels. JAX's own has a CPU store `x - mean` and `dy * factor`, and sum thrice.
+    d_shift = d_bias - d_mean * factor - mean * d_factor
+    return _center_and_scale(*primals), d_x * factor + x * d_factor + d_shift
 
 
 # Layers by `norm` setting: for transformers, and for MLPs and convolutional networks.

@@ -9,7 +9,13 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.compat import get_compiler_options
-from diamond.runtime.models.layers import Dense, LayerNorm, RmsNorm, init_weights
+from diamond.runtime.models.layers import (
+    BatchNorm,
+    Dense,
+    LayerNorm,
+    RmsNorm,
+    init_weights,
+)
 
 
 def test_dense_is_the_contraction_of_its_dims() -> None:
@@ -119,3 +125,26 @@ def test_no_two_weights_are_equal() -> None:
 
     pair = init_weights(Pair(), nnx.Rngs(0))
     assert not np.intersect1d(pair.a.kernel[...], pair.b.kernel[...]).size
+
+
+def test_batch_norm_of_images_has_flax_s_outputs_gradients_and_averages() -> None:
+    def run(call, x, scale):
+        def normalize(x, scale):
+            norm = BatchNorm(3)
+            norm.axis_name = "chip"
+            norm.mean, norm.var = (nnx.BatchStat(jnp.ones(3)) for _ in range(2))
+            norm.scale, norm.bias = nnx.Param(scale), nnx.Param(scale**2)
+            return call(norm, x), (norm.mean[...], norm.var[...])
+
+        pooled = jax.vmap(normalize, (0, None), axis_name="chip")
+        y, pull_back, averages = jax.vjp(pooled, x, scale, has_aux=True)
+        return y, *pull_back(jnp.cos(x)), *averages
+
+    x = np.random.default_rng(0).normal(2.0, size=(2, 3, 5, 7, 3))
+    with jax.enable_x64():
+        ours, theirs = (
+            jax.jit(run, static_argnums=0)(cls.__call__, x, np.array([0.5, -1, 2]))
+            for cls in (BatchNorm, nnx.BatchNorm)
+        )
+    for got, expected in zip(ours, theirs, strict=True):
+        np.testing.assert_allclose(got, expected, rtol=0, atol=1e-11)
