@@ -24,6 +24,7 @@ from diamond.compiler.compat_cache import guard_cache
 from diamond.compiler.convolutions import convolve
 from diamond.compiler.cores import count_cores
 from diamond.compiler.device_grid import arrange_devices
+from diamond.compiler.processor import is_tuned_for_avx512
 from diamond.compiler.row_products import find_faster_product
 
 # JAX 0.12 merges `ClosedJaxpr` into `Jaxpr` and is phasing out the old name.
@@ -208,7 +209,12 @@ def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, A
         # parameters and activations stay in memory. The second pass crashes the process
         # when it hoists a tiny microbatch loop that contains a barrier.
         disabled_passes = "cse_barrier_expander,small-while-loop-hoisting"
-        return {"xla_disable_hlo_passes": disabled_passes}
+        return {
+            "xla_disable_hlo_passes": disabled_passes,
+            # Without this analysis, XLA copies each weight that the backward pass reads
+            # before the optimizer overwrites it, instead of ordering the two.
+            "xla_cpu_copy_insertion_use_region_analysis": True,
+        }
     if device.platform == "tpu":
         # This pass swaps a pipeline's sum over stages with ZeRO's reduce-scatter, so
         # that the step no longer sends what its plan says.
@@ -226,13 +232,24 @@ def compile_traced(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
     replace: ReplaceCollective | None = None,
+    *,
+    has_all_replicas: bool = False,
 ) -> jax.stages.Compiled:
     """Lowers and compiles a traced step with Diamond's compiler options.
 
-    With `replace`, it may compute collectives in another way, on CPUs only.
+    Args:
+        traced: The step, or a part of one.
+        mesh: The devices that compute it.
+        replace: May compute collectives in another way, on CPUs only.
+        has_all_replicas: Whether no host outside `mesh` must compute the same update.
     """
     lowered: jax.stages.Lowered = _lower(traced, mesh, replace)
-    compiled = lowered.compile(compiler_options=get_compiler_options(mesh))
+    options = get_compiler_options(mesh)
+    # XLA's loops use half of AVX-512's width by default. At the full width `rsqrt`
+    # rounds differently, so a replica would drift from one on a host with AVX2.
+    if has_all_replicas and _is_on_cpus(mesh) and is_tuned_for_avx512():
+        options = options | {"xla_cpu_prefer_vector_width": 512}
+    compiled = lowered.compile(compiler_options=options)
     is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
     # Return the compiler's scraps to the system: no large array fits between them.
     if is_large and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
@@ -275,6 +292,10 @@ def _are_alike(key: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
     )
 
 
+def _is_on_cpus(mesh: Mesh | AbstractMesh) -> bool:
+    return isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+
+
 def _lower(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
@@ -288,10 +309,18 @@ def _lower(
         # devices, so only what one device computes by itself gets another algorithm.
         return mesh.size == 1 or get_manual_device_kind() is not None
 
+    is_nested = False  # It is true while a convolution's algorithm is lowered.
+
     def lower_product(context: Any, *operands: Any, **params: Any) -> Any:
         from jax._src.lax.lax import _dot_general_lower
 
-        multiply = find_faster_product(context.avals_in, params["dimension_numbers"])
+        numbers = params["dimension_numbers"]
+        multiply = find_faster_product(context.avals_in, numbers)
+        # With AVX-512, Eigen multiplies a convolution's stacks of small matrices about
+        # as fast as YNNPACK, so transposing them would only add time.
+        _, (stacked_dims, _) = numbers
+        if is_nested and stacked_dims and is_tuned_for_avx512():
+            multiply = None
         # A precision such as `highest` changes nothing on a CPU, but an algorithm that
         # a model names, such as `F64_F64_F64`, would be lost.
         is_plain = isinstance(params["precision"], tuple | None)
@@ -299,8 +328,6 @@ def _lower(
         if multiply and is_local() and is_plain and is_fp32:
             return mlir.lower_fun(multiply, multiple_results=False)(context, *operands)
         return _dot_general_lower(context, *operands, **params, platform="cpu")
-
-    is_nested = False
 
     def lower_convolution(context: Any, *operands: Any, **params: Any) -> Any:
         from jax._src.lax.convolution import _conv_general_dilated_lower as lower_own
@@ -329,7 +356,7 @@ def _lower(
         return result
 
     rules: Any = _make_collective_rules(replace) if replace else ()
-    is_cpu = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+    is_cpu = _is_on_cpus(mesh)
     if is_cpu:
         rules += ((jax.lax.conv_general_dilated_p, lower_convolution),)
     if is_cpu and HAS_SLOW_ROW_PRODUCTS:

@@ -51,15 +51,15 @@ def find_faster_product(
         # The smaller operand is the one that is transposed. JAX transposes a weight's
         # gradient next, and XLA then cancels that with the transposition of the result.
         if x.shape[-1] < y.shape[-1]:
-            product = _keep_apart(_transpose(x) @ y)
+            product = _keep_apart(transpose_in_memory(x) @ y)
         else:
-            product = _keep_apart(_transpose(y) @ x).mT
+            product = _keep_apart(transpose_in_memory(y) @ x).mT
         return product.reshape(*a.shape[:start], *a.shape[end:], *b.shape[end:])
 
     return multiply
 
 
-def _transpose(x: jax.Array) -> jax.Array:
+def transpose_in_memory(x: jax.Array) -> jax.Array:
     """Swaps the last two dims in memory, which XLA cannot fold back into a product."""
     *batch, num_rows, num_columns = x.shape
     x = _keep_apart(x)

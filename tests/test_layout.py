@@ -41,6 +41,7 @@ ROOMS = {
     "compiler": (
         "device_grid",
         "cores",
+        "processor",
         "row_products",
         "compat_cache",
         "convolutions",

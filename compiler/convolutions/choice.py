@@ -1,4 +1,4 @@
-"""Chooses the algorithm of a convolution on a CPU from its shape.
+"""Chooses the algorithm of a convolution on a CPU from its shape and the processor.
 
 JAX writes a layer's output and both of its gradients as convolutions, so all three
 arrive here. The first row that fits decides:
@@ -28,6 +28,7 @@ from jax import Array, lax
 from diamond.compiler.convolutions import depthwise, patches, winograd
 from diamond.compiler.convolutions.chunks import map_chunks
 from diamond.compiler.convolutions.patches import Window
+from diamond.compiler.processor import is_tuned_for_avx512
 
 # With fewer channels, Winograd's transforms of the tiles cost more than they save, and
 # with fewer tiles, its transform of the kernel does.
@@ -179,7 +180,9 @@ def _convolve_group(x: Array, kernel: Array, case: _Case) -> Array:
         return patches.convolve_transposed(*arguments, keeps_kernel)
     keeps_kernel = case.keeps_kernel(len(x) * math.prod(case.pixels), num_outputs)
     # XLA's libraries are slow for few channels and for groups, and have no fp64.
-    is_narrow = num_inputs < 16 and num_outputs <= 16
+    # Outputs are few if they fill at most two vector registers.
+    few_outputs = 32 if is_tuned_for_avx512() else 16
+    is_narrow = num_inputs < 16 and num_outputs <= few_outputs
     if keeps_kernel or is_narrow or case.num_groups > 1 or x.dtype == np.float64:
         return patches.convolve(*arguments, keeps_kernel)
     return _convolve_by_xla(x, kernel, window)

@@ -34,6 +34,8 @@ from numpy.typing import NDArray
 
 from diamond.compiler.convolutions.chunks import fold_chunks, map_chunks, store
 from diamond.compiler.convolutions.patches import Window
+from diamond.compiler.processor import is_tuned_for_avx512
+from diamond.compiler.row_products import transpose_in_memory
 
 # One core multiplies about this many tiles at a time.
 _CHUNK_TILES = 256
@@ -65,15 +67,15 @@ def convolve(x: Array, kernel: Array, window: Window, num_cores: int) -> Array:
 
     def convolve_chunk(x: Array) -> Array:
         products = store(_transform_input(x, window) @ weights)
-        products = products.reshape(
-            6, 6, math.ceil(height / 4), math.ceil(width / 4), -1
-        )
+        products = store(products.reshape(6, 6, math.ceil(height / 4), -1))
         # Each sum puts its 4 pixels behind the dim of the tiles that they belong to.
-        y = _combine(_A.T, list(_combine(_A.T, list(products), 3)), 1)
-        y = y.reshape(4 * len(y), -1, len(x), kernel.shape[-1])
+        y = _combine(_A.T, [products[:, row] for row in range(6)], 2)
+        y = store(y.reshape(6, 4 * y.shape[1], math.ceil(width / 4), -1))
+        y = _combine(_A.T, list(y), 2)
+        y = store(y.reshape(len(y), -1, len(x), kernel.shape[-1]))
         return jnp.moveaxis(y[:height, :width], 2, 0)
 
-    size = math.ceil(_CHUNK_TILES * num_cores / count_tiles((height, width)))
+    size = _count_chunk_examples((height, width), kernel.shape[2:], num_cores)
     return map_chunks(convolve_chunk, size, x)
 
 
@@ -84,13 +86,29 @@ def compute_kernel_gradient(
 
     def add(total: Array, x: Array, dy: Array) -> Array:
         tiles = _transform(_A, dy, [(0, -size % 4) for size in dy.shape[1:3]])
-        return total + jnp.einsum("tpi,tpo->tio", _transform_input(x, window), tiles)
+        inputs = _transform_input(x, window)
+        # With AVX-512, Eigen is slow for such narrow matrices. See `row_products.py`.
+        if is_tuned_for_avx512() and x.shape[-1] < 32:
+            return total + transpose_in_memory(inputs) @ tiles
+        return total + jnp.einsum("tpi,tpo->tio", inputs, tiles)
 
     channels = x.shape[-1], dy.shape[-1]
-    size = math.ceil(_CHUNK_TILES * num_cores / count_tiles(dy.shape[1:3]))
+    size = _count_chunk_examples(dy.shape[1:3], channels, num_cores)
     total = fold_chunks(add, jnp.zeros((36, *channels), x.dtype), size, x, dy)
     gradient = _GG.T.astype(x.dtype) @ store(total).reshape(36, -1)
     return store(gradient).reshape(3, 3, *channels)
+
+
+def _count_chunk_examples(
+    pixels: Sequence[int], channels: Sequence[int], num_cores: int
+) -> int:
+    """Returns how many examples are transformed and multiplied at a time."""
+    num_tiles = _CHUNK_TILES * num_cores
+    # A Xeon's third-level cache is slow, and smaller chunks stay mostly in the second.
+    # With many channels the kernel outweighs the tiles, and each chunk reads it again.
+    if is_tuned_for_avx512() and min(channels) <= 64:
+        num_tiles //= 2
+    return math.ceil(num_tiles / count_tiles(pixels))
 
 
 def _transform_input(x: Array, window: Window) -> Array:
@@ -108,12 +126,22 @@ def _transform(
     # The examples move next to the channels, so that the innermost loops are long
     # enough for vector instructions even if the channels are few.
     edges = [*((*pair, 0) for pair in padding), (0, 0, 0), (0, 0, 0)]
-    padded = store(lax.pad(jnp.moveaxis(x, 0, 2), x.dtype.type(0), edges))
-    tiles, size = lax.collapse(padded, 2), matrix.shape[1]
-    for dim in (0, 2):
-        end = tiles.shape[dim] - size + 1
-        parts = [lax.slice_in_dim(tiles, i, i + end, 4, dim) for i in range(size)]
-        tiles = _combine(matrix, parts, 0)
+    padded = lax.pad(jnp.moveaxis(x, 0, 2), x.dtype.type(0), edges)
+    # XLA could store a mere transposition in its old layout, but not with merged dims.
+    padded = store(padded if np.any(padding) else lax.collapse(padded, 0, 3)).reshape(
+        padded.shape
+    )
+
+    def cut(x: Array, dim: int) -> list[Array]:
+        # A loop is often not vectorized if XLA fuses this reshape into it.
+        x, size = store(lax.collapse(x, -2)), matrix.shape[1]
+        end = x.shape[dim] - size + 1
+        return [lax.slice_in_dim(x, i, i + end, 4, dim) for i in range(size)]
+
+    # Each sum's new dim comes second, so that its six results are computed while their
+    # inputs are in the first-level cache. The second sum runs along whole rows.
+    columns = _combine(matrix, cut(padded, 1), 1)
+    tiles = _combine(matrix, [x.swapaxes(0, 1) for x in cut(columns, 0)], 1)
     return tiles.reshape(36, -1, x.shape[-1])
 
 

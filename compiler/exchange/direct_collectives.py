@@ -29,12 +29,19 @@ from diamond.compiler.plan.transports import is_gathered_directly, is_scattered_
 
 
 def compile_with_direct_collectives(
-    traced: jax.stages.Traced, mesh: Mesh | AbstractMesh, axes: Sequence[MeshAxis]
+    traced: jax.stages.Traced,
+    mesh: Mesh | AbstractMesh,
+    axes: Sequence[MeshAxis],
+    *,
+    has_all_replicas: bool = False,
 ) -> jax.stages.Compiled:
-    """Compiles a traced step, with all-to-alls wherever gloo sends those faster."""
+    """Compiles a traced step, with all-to-alls wherever gloo sends those faster.
+
+    See `compile_traced` for `has_all_replicas`.
+    """
     is_on_cpus = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
     if not is_on_cpus or not uses_gloo():
-        return compile_traced(traced, mesh)
+        return compile_traced(traced, mesh, has_all_replicas=has_all_replicas)
     by_names: dict[tuple[str, ...], MeshAxis] = {(axis.name,): axis for axis in axes}
 
     def replace(

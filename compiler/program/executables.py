@@ -295,7 +295,9 @@ class Executables:
         return self._compiled_steps[due]
 
     def _compile(self, traced: jax.stages.Traced, mesh: Mesh) -> jax.stages.Compiled:
-        return compile_with_direct_collectives(traced, mesh, self._context.plan.axes)
+        return compile_with_direct_collectives(
+            traced, mesh, self._context.plan.axes, has_all_replicas=True
+        )
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
         """Traces a step on abstract arguments, without lowering it."""

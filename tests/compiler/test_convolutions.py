@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import diamond
 from diamond.compiler import compat
-from diamond.compiler.convolutions import choice, patches, updates, winograd
+from diamond.compiler.convolutions import choice, chunks, patches, updates, winograd
 from diamond.compiler.step.privacy import example_gradients
 from diamond.dsl.load import load_text
 
@@ -64,6 +64,14 @@ def small_chunks(monkeypatch):
     monkeypatch.setattr(patches, "CHUNK_PATCHES", 16)
     monkeypatch.setattr(winograd, "_CHUNK_TILES", 12)
     monkeypatch.setattr(choice, "MIN_WINOGRAD_WORK", 0)
+
+
+@pytest.fixture(params=[False, True], ids=["avx2", "avx512"])
+def has_avx512(request, monkeypatch):
+    """Makes the choices of each processor in turn, whichever runs the tests."""
+    for module in (choice, compat, winograd):
+        monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: request.param)
+    return request.param
 
 
 @pytest.fixture
@@ -170,7 +178,9 @@ def test_so_are_second_derivatives(small_chunks):
     ("dtype", "tolerance"), [("float32", 1e-5), ("bfloat16", 1e-2)]
 )
 @pytest.mark.parametrize("dims", [FLAX, TORCH])
-def test_winograd_s_rounding_is_small(dtype, tolerance, dims, small_chunks, chosen):
+def test_winograd_s_rounding_is_small(
+    dtype, tolerance, dims, small_chunks, chosen, has_avx512
+):
     kernel = (3, 3, 16, 17) if dims == FLAX else (17, 16, 3, 3)
     arguments = draw((7, 7, 10, 16), kernel, dtype=dtype)
     assert_as_by_xla(differentiate(make_layer(dims=dims)), arguments, tolerance)
@@ -181,7 +191,7 @@ def test_winograd_s_rounding_is_small(dtype, tolerance, dims, small_chunks, chos
     "padding",
     [((1, 1), (0, 3)), pytest.param(((-1, 2), (2, 2)), marks=pytest.mark.slow)],
 )
-def test_winograd_s_formula_is_exact(padding, small_chunks):
+def test_winograd_s_formula_is_exact(padding, small_chunks, has_avx512):
     window = patches.Window((3, 3), (1, 1), padding, (1, 1), (1, 1))
 
     @jax.jit
@@ -218,6 +228,34 @@ def test_the_shape_and_the_type_choose(layer, pixels, dtype, expected, chosen):
         assert not chosen
         compat._lower(traced, make_mesh(), None)
     assert set(chosen) == expected
+
+
+def lower_layer(*shapes):
+    arguments = [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
+    traced = jax.jit(differentiate(make_layer())).trace(*arguments)
+    return compat._lower(traced, make_mesh(), None).as_text()
+
+
+def test_the_processor_chooses_a_first_layer_s_algorithm(has_avx512, chosen):
+    lower_layer((2, 8, 8, 3), (3, 3, 3, 32))
+    assert ("patches.convolve" in chosen) == has_avx512
+
+
+def test_the_processor_chooses_winograd_s_chunks(has_avx512, monkeypatch):
+    monkeypatch.setattr(compat, "count_cores", lambda: 1)
+    text = lower_layer((8, 32, 32, 32), (3, 3, 32, 32))
+    assert f"<36x{128 if has_avx512 else 256}x32xf32>" in text
+
+
+@pytest.mark.parametrize("num_columns", [2, 3])
+def test_chunks_of_a_prime_number_of_rows_are_joined_in_order(num_columns):
+    # With three columns, the results are written over the rows of `x`.
+    def subtract(x, y):
+        return (x[:, ::-1] - y)[:, :num_columns]
+
+    x, y = np.random.default_rng(0).standard_normal((2, 11, 3), "f")
+    joined = jax.jit(partial(chunks.map_chunks, subtract, 4))(x, y)
+    np.testing.assert_array_equal(joined, subtract(x, y))
 
 
 @pytest.mark.slow
