@@ -79,6 +79,10 @@ device has of one microbatch, and each entry of its last dim is a channel of a t
     cast(to)         as between replicas, but for types other than bf16 each token is
                      first scaled by a power of two, which takes one more byte
 
+A codec rounds a multiple of an array differently, so the scale of dx matters. It is
+already divided by M, and by the sizes of the axes with `sequence`, `expert` or an
+uncompressed `zero`. The means over `accumulate` and over all other axes come later.
+
 No codec has error feedback here, since each message is about other tokens. Held-out
 batches do not take the codec. Their loss is thus that of the model which `export`
 writes, and does not depend on how they are batched.

@@ -4,12 +4,15 @@ A pipeline without a codec computes what the whole model does, so the engine nee
 stages for it. With a codec, the model is applied part by part on one device, and
 
     forward     x  <- C(x)
-    backward    dx <- C(dx)
+    backward    dx <- C(dx / n) n
 
 wherever one chunk of blocks ends and another begins. The order of the passes does not
 matter, so no schedule is simulated. C runs in NumPy, on one message at a time. The
 engine passes one microbatch of one device, of which each device along a `sequence` axis
 sends its own tokens.
+
+Here dx is the gradient of that microbatch's own loss. A pipeline sends its share of a
+mean over n microbatches, and C rounds a multiple of an array differently.
 """
 
 import functools
@@ -23,7 +26,17 @@ import numpy as np
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.step.task import Mean, Task
-from diamond.dsl.vocabulary import Cast, Int8, Pipeline, Rotated, Scheme, Sequence
+from diamond.dsl.vocabulary import (
+    Cast,
+    Expert,
+    Int8,
+    NoCompression,
+    Pipeline,
+    Rotated,
+    Scheme,
+    Sequence,
+    Zero,
+)
 from diamond.runtime.reference import batches
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.compression import absmax, cast, rotated
@@ -128,8 +141,12 @@ def _compute_loss(
         _send, pipeline.compression, count_devices(scheme, Sequence)
     )
 
+    count = _count_summed_microbatches(scheme, pipeline)
     cross = jax.custom_vjp(lambda x: send(x, False))
-    cross.defvjp(lambda x: (send(x, False), None), lambda _, dx: (send(dx, True),))
+    cross.defvjp(
+        lambda x: (send(x, False), None),
+        lambda _, dx: (send(dx / count, True) * count,),
+    )
 
     ends, end_vars, block_vars = _drop_blocks(params), None, None
     if variables is not None:
@@ -163,6 +180,19 @@ def _compute_loss(
         new_variables = {**new_variables, _BLOCKS: stacked}
     new_variables = _move(new_variables, _BLOCKS, parts.path)
     return (metrics.pop("loss") + sum(aux_losses), metrics), new_variables
+
+
+def _count_summed_microbatches(scheme: Scheme, pipeline: Pipeline) -> int:
+    """Returns n, by which a microbatch's gradient is divided before it is sent.
+
+    The means over `accumulate`, over replicas and over a ZeRO axis with a codec are
+    taken afterwards. That over a `sequence` axis is part of the microbatch's own loss.
+    """
+    count = pipeline.microbatches * count_devices(scheme, Expert)
+    zero = find_strategy(scheme, Zero)
+    if zero is not None and zero.compression == NoCompression():
+        count *= count_devices(scheme, Zero)
+    return count
 
 
 def _move(tree: Tree, old: str, new: str) -> Tree:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 import random
 from typing import Any
 
@@ -9,11 +10,23 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
-from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Transformer, Zero
+from diamond.dsl.vocabulary import (
+    Cast,
+    CrossEntropy,
+    Int8,
+    NoCompression,
+    Pipeline,
+    Rotated,
+    Scheme,
+    Sequence,
+    Tensor,
+    Transformer,
+    Zero,
+)
 from diamond.runtime.tasks.task import make_task
 from tests.helpers import products
 from tests.helpers.experts import EXPERT
-from tests.helpers.shards import TOKENS, Tokens, cut_scheme
+from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, cut_scheme
 
 MODEL = Transformer(layers=4, width=8, heads=2, context=TOKENS, expansion=2.0)
 TERMS = {
@@ -22,6 +35,7 @@ TERMS = {
     "interleaved": Pipeline("interleaved", microbatches=4, chunks=2),
     "zero_bubble": Pipeline("zero_bubble", microbatches=4),
 }
+BOUNDARY_CODECS = (NoCompression(), Rotated(), Int8(block=5), Cast(), Cast("fp8_e4m3"))
 
 
 def piped(
@@ -47,15 +61,29 @@ def piped(
     return dataclasses.replace(scheme, model=model, train=train)
 
 
+def count_examples(scheme: Scheme) -> int:
+    """Returns the size of a batch that the scheme can divide, also by odd numbers."""
+    pipelines = {
+        each.axis: each.strategy.microbatches
+        for each in scheme.parallelism
+        if isinstance(each.strategy, Pipeline)
+    }
+    counts = [pipelines.get(axis.name, axis.size) for axis in scheme.mesh]
+    num_parts = scheme.train.accumulate * math.prod(counts)
+    is_power_of_two = num_parts.bit_count() == 1
+    return EXAMPLES if is_power_of_two else num_parts
+
+
 @functools.lru_cache(maxsize=8)
 def piped_task(scheme: Scheme) -> Task:
     """Returns the task of such a scheme."""
     return make_task(scheme, Tokens())
 
 
-def piped_program(scheme: Scheme) -> Program:
+def piped_program(scheme: Scheme, num_examples: int = EXAMPLES) -> Program:
     """Compiles such a scheme."""
-    return build_program(scheme, piped_task(scheme), Tokens().example_shapes())
+    shapes = Tokens(num_examples).example_shapes()
+    return build_program(scheme, piped_task(scheme), shapes)
 
 
 def drawn_pipes(number: int) -> list[Scheme]:
@@ -75,7 +103,6 @@ def _drawn(draw: random.Random) -> Scheme:
         "consistency": draw.choice(products.RULES),
         "compression": draw.choice(products.CODECS),
     }
-    outer: list[tuple[str, int, Any]] = [("site", 2, exchange)]
     beside: list[tuple[str, int, Any]] = [
         ("host", 2, Zero(draw.choice((1, 2, 3)))),
         ("lane", 2, Sequence("all_to_all")),
@@ -83,6 +110,16 @@ def _drawn(draw: random.Random) -> Scheme:
         ("room", 2, EXPERT),
     ]
     if draw.random() < 0.7:
-        outer.append(draw.choice(beside))
-    term = dataclasses.replace(draw.choice(list(TERMS.values())), microbatches=2)
-    return piped(term, 2, *outer, accumulate=draw.choice((1, 1, 2)))
+        outer = [("site", 2, exchange), draw.choice(beside)]
+    else:
+        outer = [("site", draw.choice((2, 3, 3)), exchange)]
+    # Scaling by a power of two commutes with the codecs, so only other counts show
+    # whether the engines divide a gradient at the same point.
+    term = dataclasses.replace(
+        draw.choice(list(TERMS.values())),
+        microbatches=draw.choice((2, 3, 5, 6)),
+        compression=draw.choice(BOUNDARY_CODECS),
+    )
+    # An ignored token gives the microbatches unequal numbers of counted tokens.
+    loss = draw.choice(({}, {"loss": CrossEntropy(ignore=3)}))
+    return piped(term, 2, *outer, accumulate=draw.choice((1, 2, 3)), **loss)

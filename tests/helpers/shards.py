@@ -44,9 +44,12 @@ class Tokens:
 
     num_classes = VOCAB
 
+    def __init__(self, num_examples: int = EXAMPLES) -> None:
+        self.num_examples = num_examples
+
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes of a batch."""
-        shape = jax.ShapeDtypeStruct((EXAMPLES, TOKENS), np.uint8)
+        shape = jax.ShapeDtypeStruct((self.num_examples, TOKENS), np.uint8)
         return {"x": shape, "y": shape}
 
 
@@ -94,10 +97,10 @@ def cut_program(scheme: Scheme) -> Program:
     return build_program(scheme, task_of(scheme), Tokens().example_shapes())
 
 
-def tokens_at(step: int) -> dict[str, np.ndarray]:
+def tokens_at(step: int, num_examples: int = EXAMPLES) -> dict[str, np.ndarray]:
     """Returns the batch of a step: a function of the step alone."""
     draw = np.random.default_rng(step)
-    rows = draw.integers(0, VOCAB, (EXAMPLES, TOKENS + 1), dtype=np.uint8)
+    rows = draw.integers(0, VOCAB, (num_examples, TOKENS + 1), dtype=np.uint8)
     return {"x": rows[:, :-1], "y": rows[:, 1:]}
 
 

@@ -17,6 +17,7 @@ from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.member import ask_for_host, compile_stage, run_stage
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.saving.saved_weights import read_weights
@@ -39,16 +40,18 @@ def write_scheme(
     inner="",
     more="",
     steps=STEPS,
+    microbatches=2,
+    batch=8,
 ):
     """Returns a scheme's text, and writes its data into `folder`."""
     (folder / "words.txt").write_text(TEXT)
-    arguments = ", ".join(filter(None, ["microbatches = 2", pipeline]))
+    arguments = ", ".join(filter(None, [f"microbatches = {microbatches}", pipeline]))
     return f"""
         model transformer {{
           layers = {layers}; width = 8; heads = 2; context = 8; expansion = 2.0
           {model}
         }}
-        data text {{ files = "words.txt"; batch = 8; held_out = 0.2 }}
+        data text {{ files = "words.txt"; batch = {batch}; held_out = 0.2 }}
         train {{
           optimizer = {optimizer}; steps = {steps}; precision = fp64
           {train}
@@ -90,7 +93,7 @@ class Run(NamedTuple):
         checkpoints = self.job.store.checkpoints
         return checkpoints.load_arrays(checkpoints.latest_step(), ("",))
 
-    def assert_equal_to_mesh(self, model=None):
+    def assert_equal_to_mesh(self, model=None, *, and_reference=False):
         session = open_session(
             self.job.hosted.scheme, self.root, user_parts=UserParts(model=model)
         )
@@ -108,6 +111,18 @@ class Run(NamedTuple):
             np.testing.assert_allclose(found, leaf, rtol=0, atol=BOUND, err_msg=name)
         metrics = program.evaluate(state, session.data.held_out())
         assert self.select("measured")[-1]["metrics"] == pytest.approx(metrics, BOUND)
+        if and_reference:
+            self._assert_equal_to_reference(session, program.member_params(state, 0))
+
+    def _assert_equal_to_reference(self, session, params):
+        engine = ReferenceEngine(session.scheme, session.task)
+        state = engine.init(jax.random.key(session.scheme.train.seed))
+        for step, loss in self.losses.items():
+            state, metrics = engine.step(state, session.data.batch_at(step - 1))
+            assert loss == pytest.approx(metrics["loss"].mean(), rel=0, abs=BOUND), step
+        leaves = map(jax.tree.leaves, (params, engine.member_params(state, 0)))
+        for found, expected in zip(*leaves, strict=True):
+            np.testing.assert_allclose(found, expected, rtol=0, atol=BOUND)
 
 
 def assert_same_bits(run, other):

@@ -81,6 +81,10 @@ class StagePasses:
         model = self.model = replace(context.model, task=task)
         compression = hosted.pipeline.compression
         self._codec = None if isinstance(compression, NoCompression) else compression
+        # A codec rounds a multiple of a gradient differently, and on the mesh engine it
+        # sees the gradient before the division by `accumulate`. The loss here already
+        # has that division, so `backward` undoes it for as long as gradients travel.
+        self._travel_scale = hosted.scheme.train.accumulate if self._codec else 1
         self._bottleneck = get_bottleneck(hosted.scheme)
         zero = model.zero if model.compressed is None else None
         self._scatters_early = zero is not None and zero.stage > 1
@@ -188,10 +192,13 @@ class StagePasses:
 
             y, pull_back = jax.vjp(run, params, self._decode(inputs, like))
             if part.is_last:
-                loss, dy = y, jnp.full_like(y, self.model.loss_scale)
+                scale = self.model.loss_scale * self._travel_scale
+                loss, dy = y, jnp.full_like(y, scale)
             else:
                 loss, dy = 0, self._decode(gradients, like, is_gradient=True)
             terms, dx = pull_back(dy)
+            if self._travel_scale != 1:
+                terms = jax.tree.map(lambda x: x / self._travel_scale, terms)
             if self._scatters_early and self.model.zero:
                 terms = self.model.zero.reduce_scatter(terms)
             added = Sums(loss, context.frozen.drop_gradients(terms))

@@ -11,6 +11,7 @@ from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.pipelines import (
     MODEL,
     TERMS,
+    count_examples,
     drawn_pipes,
     piped,
     piped_program,
@@ -24,13 +25,14 @@ STEPS = 3
 def _hold(scheme: Scheme) -> None:
     """Trains some steps beside the reference engine, from the reference's state."""
     with jax.enable_x64(True):
-        program = piped_program(scheme)
+        size = count_examples(scheme)
+        program = piped_program(scheme, size)
         program.certify()
         engine = ReferenceEngine(scheme, piped_task(scheme))
         state, truth = (e.init(jax.random.key(0)) for e in (program, engine))
         for step in range(STEPS):
-            state, found = program.step(state, tokens_at(step))
-            truth, expected = engine.step(truth, tokens_at(step))
+            state, found = program.step(state, tokens_at(step, size))
+            truth, expected = engine.step(truth, tokens_at(step, size))
             losses = np.asarray(found["loss"]).reshape(engine.num_members, -1)
             truths = np.ravel(expected["loss"])
             np.testing.assert_allclose(losses.mean(axis=1), truths, rtol=1e-10)
@@ -156,12 +158,6 @@ def test_recomputation_inside_blocks(schedule: str, remat: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_drawn_scheme() -> None:
-    _hold(drawn_pipes(9)[8])  # one whose steps are all one program
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(8))
-def test_drawn_schemes(part: int) -> None:
-    for scheme in drawn_pipes(64)[part::8]:
-        _hold(scheme)
+@pytest.mark.parametrize("index", range(64))
+def test_drawn_schemes(index: int) -> None:
+    _hold(drawn_pipes(index + 1)[index])

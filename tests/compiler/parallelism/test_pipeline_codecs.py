@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +26,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.reference.pipeline import round_trip
+from diamond.runtime.reference.pipeline import _compute_loss, round_trip
 from tests.helpers.experts import EXPERT
 from tests.helpers.modules import Ladder, numbers_at, staged_scheme
 from tests.helpers.pipelines import MODEL, piped, piped_program
@@ -242,6 +243,42 @@ def compile_own(codec):
 def test_an_own_model_trains_as_in_the_reference(codec):
     with jax.enable_x64(True):
         assert {"size", "positive"} < set(hold(compile_own(codec), numbers_at))
+
+
+@pytest.mark.parametrize("accumulate", [1, 5])
+def test_the_reference_codes_a_microbatchs_share_of_the_gradient(accumulate):
+    """The blocks do nothing, so the gradient of the embedding is what has arrived."""
+    dx = np.random.default_rng(0).normal(size=(6, 8)).astype(np.float32)
+    parts = SimpleNamespace(
+        path="blocks",
+        bottlenecks=None,
+        embed=lambda ends, *_: (ends["x"], None),
+        block=lambda block, own, x, *_: ((x, None), None),
+        head_loss=lambda ends, own, x, batch: ({"loss": jnp.sum(x * dx)}, None),
+    )
+    term = Pipeline(microbatches=3, compression=Rotated())
+    scheme = piped(term, 2, accumulate=accumulate)
+
+    def compute_loss(x):
+        params = {"x": x, "blocks": np.zeros(2)}
+        return _compute_loss(scheme, (1, 1), parts, params, None, {})[0][0]
+
+    expected = 3 * round_trip(Rotated(), dx / 3, is_gradient=True)
+    np.testing.assert_allclose(jax.jit(jax.grad(compute_loss))(dx), expected, 1e-5)
+
+
+@slow
+@pytest.mark.parametrize(
+    "strategy", [Sequence("all_to_all"), Tensor(), Zero(2, Int8(block=4))], ids=str
+)
+def test_three_devices_of_a_stage_code_as_in_the_reference(strategy, monkeypatch):
+    monkeypatch.setattr("tests.helpers.shards.TOKENS", 6)
+    monkeypatch.setattr("tests.helpers.shards.Tokens.num_classes", 18)
+    model = dataclasses.replace(SMALL, width=12, heads=3, context=6)
+    term = Pipeline(microbatches=3, compression=Rotated())
+    scheme = piped(term, 2, ("chip", 3, strategy), model=model)
+    with jax.enable_x64(True):
+        hold(piped_program(scheme, 9), lambda step: tokens_at(step, 9))
 
 
 @slow

@@ -93,6 +93,45 @@ def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(name, tmp_pat
     simulate(text, tmp_path, tmp_path / "run").assert_equal_to_mesh()
 
 
+IGNORE = "loss = cross_entropy(ignore = 32)"
+CHIPS = {"mesh": "stage = 2; chip = 3", "batch": 9}
+ODD_COUNTS = {
+    "microbatches": {"microbatches": 5, "batch": 5},
+    "accumulate": {"train": "accumulate = 3", "batch": 9},
+    "replicas": {
+        "mesh": "site = 3; stage = 2",
+        "more": "replicas over site { }",
+        "train": f"accumulate = 3; {IGNORE}",
+        "batch": 27,
+    },
+    "dropout": {
+        "model": "dropout = 0.1; boundary = bottleneck(width = 4)",
+        "train": f"accumulate = 5; {IGNORE}",
+        "batch": 15,
+    },
+    "zero": CHIPS | {"inner": "zero(stage = 2) over chip", "train": IGNORE},
+    "expert": CHIPS
+    | {
+        "inner": "expert(experts = 3) over chip",
+        "train": "accumulate = 3",
+        "batch": 27,
+    },
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "codec"),
+    [(name, "rotated") for name in ODD_COUNTS]
+    + [("replicas", codec) for codec in ("int8", "cast", "cast(to = fp8_e4m3)")],
+)
+def test_all_engines_code_the_same_gradient_for_odd_counts(name, codec, tmp_path):
+    """A power of two commutes with the codecs, and would hide a misplaced division."""
+    settings = {"microbatches": 3, "steps": 3} | ODD_COUNTS[name]
+    text = write_scheme(tmp_path, pipeline=f"compression = {codec}", **settings)
+    simulate(text, tmp_path, tmp_path / "run").assert_equal_to_mesh(and_reference=True)
+
+
 @pytest.mark.slow
 def test_a_stage_does_not_hold_its_state_twice_in_an_exchange(tmp_path):
     text = write_scheme(tmp_path, **CASES["diloco"])
