@@ -40,6 +40,7 @@ from diamond.dsl.legality.exchanges import (
     phases,
     redundancy,
     robust,
+    sparse_updates,
     streaming,
 )
 from diamond.dsl.legality.finding import Finding, SchemePath
@@ -131,6 +132,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     redundancy.check_coded_clauses,
     robust.check_faulty,
     robust.check_robust_clauses,
+    sparse_updates.check_sparse_updates,
     compression.check_supported_codecs,
     compression.check_gradient_codecs,
     compression.check_feedback,

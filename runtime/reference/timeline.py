@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from diamond.dsl.legality import check_legality, raise_errors
+from diamond.dsl.legality.exchanges.sparse_updates import DISCARDED_UPDATE
 from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import (
     AllReduce,
@@ -254,7 +255,10 @@ def make_replica_axes(
         >>> [(axis.name, axis.size) for axis in make_replica_axes(scheme)]
         [('site', 2), ('host', 4)]
     """
-    raise_errors(check_legality(scheme), prefix="the scheme is invalid: ")
+    # A scheme that discards its updates still has a meaning, which `replay` needs for a
+    # stored run.
+    findings = (x for x in check_legality(scheme) if x.code != DISCARDED_UPDATE)
+    raise_errors(findings, prefix="the scheme is invalid: ")
     agreements = {block.axis: _make_agreements(block) for block in scheme.replicas}
     redundancies = {block.axis: block.redundancy for block in scheme.replicas}
     for clause in scheme.parallelism:

@@ -23,8 +23,9 @@ reduces, and makes N^2 comparisons for each value.
 Special cases: `trimmed` is `median` if N is 2f + 1 or 2f + 2.
 
 Pitfalls: if the members' data differ much, `median` and `trimmed` discard as outliers
-what only a few members have learned. `clipped` measures lengths shard by shard, so its
-result depends on how a tensor is sharded.
+what only a few members have learned. They likewise discard a value that a codec has
+rounded to 0 at most members, so `topk` and a coarse `qsgd` need `clipped`. That mean
+measures lengths shard by shard, so its result depends on how a tensor is sharded.
 
 References: D. Yin et al., Byzantine-Robust Distributed Learning, arXiv 1803.01498,
 2018; S. P. Karimireddy, L. He, M. Jaggi, Learning from History for Byzantine Robust

@@ -20,6 +20,10 @@ buckets of d values, the expected squared error is at most min(d / s^2, sqrt(d) 
 Defaults: 4 bits and buckets of 512. With 2 bits, s = 1 and the error is several times
 larger than the gradient, unless the buckets are made smaller.
 
+Pitfalls: C is right only on average, and only about s / sqrt(d) of its values are not
+0. `median` and `trimmed` would discard those, and are refused if they drop a larger
+share of the members' values than that. `reduce = clipped` works with all settings.
+
 References: D. Alistarh et al., QSGD: Communication-Efficient SGD via Gradient
 Quantization and Encoding, arXiv 1610.02132, 2017 (we send codes of fixed width, not
 Elias codes).
