@@ -39,7 +39,8 @@ class Private(Term):
     cost. The noise grows with the square root of the number of evaluations, and
     `accuracy/noise` and `loss/noise` report its standard deviation. Two evaluations are
     spare, for repeats, and after those the metrics stay at the site. `diamondc run`
-    sends nothing to a coordinator, and shows exact metrics.
+    sends nothing to a coordinator, and shows exact metrics. A site cannot return to
+    such a run with changed files, since it might then hold out what it has trained on.
 
     In a very short run, the probability that a given row is ever sampled may be close
     to `delta`. The guarantee would then hold with hardly any noise, and leave the

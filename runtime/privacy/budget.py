@@ -26,7 +26,7 @@ from diamond.dsl.legality.privacy import check_person
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_may_differ
-from diamond.runtime.data.dataset import Dataset, LogFn, no_log
+from diamond.runtime.data.dataset import CONTENTS_KEY, Dataset, LogFn, no_log
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import DataError, SetupError
@@ -222,11 +222,22 @@ def _check_unchanged(booked: Booking, wanted: Booking) -> None:
     # A process knows the numbers of rows only of its own sites, so the two bookings may
     # list different sites. Only the entries that both have are compared.
     for name in filter(before.__contains__, after):
+        if before[name] != after[name] and name == CONTENTS_KEY:
+            raise SetupError(
+                "this site's data has changed, so what is held out now may have been "
+                "trained on, which `metrics = noisy` does not cover: restore the files "
+                f"that the run began with, or {_ANEW}"
+            )
         if before[name] != after[name]:
             raise SetupError(
                 f"this run's noise is calibrated for {name} = {before[name]}, not "
                 f"{after[name]}: resume it as it began, or {_ANEW}"
             )
+
+
+def _list_contents(digests: Mapping[str, str]) -> list[str]:
+    """Returns the digests of the data's contents, among those of a run's settings."""
+    return sorted(digest for key, digest in digests.items() if CONTENTS_KEY in key)
 
 
 def _list_sites(data: Dataset) -> list[int]:
@@ -313,6 +324,10 @@ def open_batches(
         wanted.evaluations = count_allowed_evaluations(scheme.train)
         # Other settings could hold out a row that earlier steps have trained on.
         numbers["data"] = format_term(unset_may_differ(scheme.data))
+        # So could the same rows in another order, or under other IDs. Nothing tells
+        # those from corrected values, so the files must not change at all.
+        if is_served:
+            numbers[CONTENTS_KEY] = _list_contents(data.fingerprint.digests)
     with edit_ledger(path) as ledger:
         name, booked = next(iter(ledger.runs.items()), (secrets.token_hex(8), wanted))
         if saved_step and not booked.num_drawn:
@@ -325,6 +340,10 @@ def open_batches(
             # Like the steps, the evaluations stay those that the run began with.
             if wanted.evaluations and booked.evaluations:
                 wanted.evaluations = booked.evaluations
+            # A booking of format 2 lacks the digest, but the checkpoints have it.
+            if saved_step and CONTENTS_KEY in numbers.keys() - booked.sampling.keys():
+                fields = run.peek_at_meta(saved_step)["fields"]
+                booked.sampling[CONTENTS_KEY] = _list_contents(fields)
             _check_unchanged(booked, replace(wanted, steps=booked.steps))
             numbers = booked.sampling | numbers
             wanted = replace(booked, sampling=numbers, study=scheme.name)

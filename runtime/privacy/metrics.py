@@ -9,8 +9,8 @@ out, and never both, so it affects either the noisy gradients or these sums, and
 the two keeps the whole guarantee by itself. This is known as *parallel composition*.
 It needs a split that the unit's values do not affect, and that stays the same when the
 run is resumed. The split follows from the places of the rows or the IDs of the persons,
-which the guarantee takes as given (`accounting.py`), and `budget.py` fixes its
-settings.
+which the guarantee takes as given (`accounting.py`). So `budget.py` refuses a site that
+returns with other settings of its data, or with other files.
 """
 
 import math

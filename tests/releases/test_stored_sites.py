@@ -15,12 +15,14 @@ from types import SimpleNamespace
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import authority
 from diamond.runtime.federation.network.invitation import (
     format_invitation,
     read_invitation,
 )
 from diamond.runtime.federation.record import read_record
+from diamond.runtime.federation.site import join
 from diamond.runtime.privacy.ledger import read_ledger
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.reports.run import report_run
@@ -150,3 +152,14 @@ def test_a_stopped_served_run_goes_on(feature, reopen, call_json):
     assert 0 < saved_step < resumed["result"]["steps"]
     assert_weights(study.run_dir, resumed["weights"], atol=1e-5)
     assert_status(study.run_dir, resumed["status"], call_json)
+
+
+@pytest.mark.slow
+def test_a_site_with_noisy_metrics_keeps_its_persons(reopen, monkeypatch):
+    _, study = reopen("db0f7247/persons")
+    table = study.site_dir(0).with_name("site0.csv")
+    table.write_text(table.read_text().replace("\np", "\nq"))
+    monkeypatch.setattr(join, "warm_up_island", lambda *_: pytest.fail("accepted"))
+    study.start(lambda: study.join(0))
+    with pytest.raises(SetupError, match="held out now may have been trained on"):
+        study.serve()

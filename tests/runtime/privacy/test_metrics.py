@@ -23,7 +23,7 @@ from diamond.runtime.privacy.metrics import add_noise, measure_units
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.evaluation.site_metrics import average_sums
 from tests.helpers.private import open_private, write_private
-from tests.helpers.studies import TABLE, Consortium, write_scheme
+from tests.helpers.studies import TABLE, Consortium, write_scheme, write_table
 
 NOISY = "privacy = private(epsilon = 3, metrics = noisy)"
 PRIVACY, POLICY = Private(3, metrics="noisy"), Policy(epsilon=5, delta=1e-4)
@@ -84,6 +84,27 @@ def test_the_evaluations_are_counted_over_restarts_and_copies(tmp_path):
     assert read_ledger(tmp_path / "policy.budget").count_spent("epsilon", "") == 3
     with pytest.raises(SetupError, match="calibrated for data = "):
         start("run", data="digits { batch = 16; held_out = 0.20001 }")
+
+
+@pytest.mark.parametrize("group", ["", "group = name;"])
+def test_a_site_cannot_return_with_another_split(group, tmp_path):
+    def start(lines):
+        path.write_text("\n".join([header, *lines]))
+        session = open_private(write_private(sites, data=data, train=NOISY), tmp_path)
+        return open_batches(session, RunDirectory(tmp_path), {}, print, is_served=True)
+
+    columns = f"inputs = [dose]; {group} target = sick"
+    data = f'table {{ files = "a.csv"; {columns}; batch = 8 }}'
+    sites = "mesh { site = 2 }\nreplicas over site { }"
+    write_table(path := tmp_path / "a.csv", 0)
+    header, *rows = path.read_text().splitlines()
+    # Persons are held out by their IDs, and rows by their places.
+    changed = [f"new-{row}" for row in rows] if group else rows[::-1]
+    start(changed)  # Nothing has been used yet, so the data may still change.
+    start(rows).charge_evaluation()
+    with pytest.raises(SetupError, match="held out now may have been trained on"):
+        start(changed)
+    assert start(rows).charge_evaluation()
 
 
 def test_a_held_out_file_may_have_the_training_rows():
