@@ -31,6 +31,7 @@ from diamond.runtime.actors.stages.job import (
 )
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.preflight import check_sites, preflight
+from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.checkpoints.identity import note_changes
 from diamond.runtime.console.progress import Progress
@@ -104,6 +105,7 @@ def launch_islands(
         # For stages, this plans each one, and so raises their errors before any starts.
         wire_bytes = job.count_wire_bytes()
         saved, _ = job.store.recover()
+        pin_pretrained(session, run, progress.note, has_members=True)
         start_step = job.store.latest_step or 0
         if saved:
             note_changes(saved, job.store.meta, progress.note)

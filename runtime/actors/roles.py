@@ -40,6 +40,7 @@ from diamond.runtime.actors.transports.interface import (
     ReadAheadLink,
     WatchdogLink,
 )
+from diamond.runtime.assembly.pretrained import check_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.data import Batch
 from diamond.runtime.devices import claim_gpu_memory, limit_kept_memory, prepare_devices
@@ -128,6 +129,7 @@ def run_member(
         session = open_joined_session(hosted, root, run_dir=run_dir)
     else:
         session = open_session(scheme, root, engine=None, run_dir=run_dir)
+    check_pretrained(session, run_dir)
     job = open_job(session, hosted, RunDirectory(run_dir))
     job.store.load_checksums()
     if not isinstance(job, StageJob):

@@ -14,7 +14,8 @@ holds the opened data and the model. A run is prepared in this order:
 2. `data.py` opens the data, with the `Source` that `sources.py` has for its kind, and
    `loading.py` makes it ready for a run on several processes.
 3. `models.py` builds the *task*, which is the model with its loss and optimizer, from a
-   Flax module, a PyTorch module or an imported folder.
+   Flax module, a PyTorch module or an imported folder. `pretrained.py` compares the
+   weights that it starts from with those of other processes and earlier starts.
 4. `methods.py` chooses how a step learns: by gradients, private gradients or sums.
 
 `run.py` then trains the session, after the checks of `preflight.py`, and

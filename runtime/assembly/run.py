@@ -21,6 +21,7 @@ from diamond.runtime import failures
 from diamond.runtime.assembly.explanation import list_disclosures
 from diamond.runtime.assembly.methods import choose_default_checkpoint, open_batches
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
+from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
@@ -156,6 +157,7 @@ def run_session(
     opened_run = open_run(out, scheme.name, peers, steps, stop, progress.note)
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
+        pin_pretrained(session, run, progress.note, branch_from)
         with fail_together(peers):
             batches = open_batches(
                 session, run, policies, progress.note, checkpoint=checkpoint

@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime import devices
-from diamond.runtime.assembly import loading, methods, models
+from diamond.runtime.assembly import loading, methods, models, pretrained
 from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, no_log
@@ -191,7 +191,10 @@ def open_session(
             has_twins=has_twins,
             inputs=inputs,
             counts_epochs=counts_epochs,
+            root=root,
         )
+        if num_processes > 1:
+            pretrained.compare_pretrained(session, note)
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session

@@ -13,6 +13,7 @@ stages:
 1. A site enrols with an invitation, and connects (`network/`).
 2. The coordinator offers the scheme, and any imported model (`model_transfer.py`). The
    site shows its user what would leave it (`disclosure.py`), and waits for consent.
+   It also compares any pretrained model with the coordinator's (`base_copies.py`).
 3. The sites describe their data (`summaries.py`), and all plan the study (`study.py`).
 4. In each round, the sites train and exchange their updates through the coordinator
    (`relay.py`, `pieces.py`), which accepts only what `expectations.py` predicts.

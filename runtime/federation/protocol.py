@@ -66,6 +66,7 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.hub.pretrained.digests import UnequalBaseError
 
 # The kinds of `Question`. They are also the keys under which answers are stored.
 SCAN, SUMMARY = "scan", "summary"
@@ -93,6 +94,7 @@ class Offer(Message, kind="scheme"):
         model: The size and digest of each file of an imported model, if there is one.
         hosts: The number of sites, if each is one stage of a replica of a pipeline.
         origin: `[step, history]` of the checkpoint that the run branches from, if any.
+        base: The digests of a pretrained model, if any; see `base_copies.py`.
         plugins: The digest of each plugin by its file name. No code is ever sent.
     """
 
@@ -104,6 +106,7 @@ class Offer(Message, kind="scheme"):
     model: Any = None
     hosts: int | None = None
     origin: Any = None
+    base: dict[str, dict[str, str]] | None = None
     plugins: dict[str, Any] = field(kw_only=True)
 
 
@@ -389,6 +392,7 @@ FAILURES: dict[str, tuple[Any, str]] = {
     "policy": (PolicyError, "was asked for more than its policy allows"),
     "consent": (DeclinedError, "has seen the scheme, and not agreed to it yet"),
     "quota": (QuotaError, "has sent all that its policy allows"),
+    "base": (UnequalBaseError, "has another copy of the pretrained model"),
     "setup": (SetupError, "could not be set up"),
     "stop": ((RunInterruptedError, KeyboardInterrupt), "was stopped"),
     "other": (BaseException, "failed"),

@@ -37,6 +37,7 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
     TOKENIZER_CONFIG,
     decode_files,
     find_end_tokens,
+    match_tokenizer,
 )
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import export_target, export_torch
@@ -170,6 +171,8 @@ def export_weights(
         raise InvalidSchemeError(f"cannot export `{scheme.name}`: {error}") from error
     except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
+    if adapter:
+        export_target.warn_of_changed_base(run, warn)
     return run.step
 
 
@@ -240,6 +243,9 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
         if data.separator is not None:
             settings["eos_token"] = data.separator
         files[TOKENIZER] = preprocessing["tokenizer"].encode()
+        # A coordinator keeps its base's files before it knows the sites' tokenizer.
+        if TOKENIZER in pretrained_files:
+            pretrained_files = match_tokenizer(pretrained_files, files[TOKENIZER])
         files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
         if not pretrained_files and preprocessing.get("separator") is not None:
             text = json.dumps({"eos_token_id": preprocessing["separator"]}) + "\n"

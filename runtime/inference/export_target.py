@@ -14,7 +14,9 @@ from typing import Any
 
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
+from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
 from diamond.runtime.hub.pretrained.hugging_face import (
     ADAPTER_CONFIG,
     ADAPTER_FILE,
@@ -22,9 +24,10 @@ from diamond.runtime.hub.pretrained.hugging_face import (
     METADATA,
     parse_json_without_code,
 )
+from diamond.runtime.hub.pretrained.pins import STARTS, find_change, read_pin
 from diamond.runtime.hub.pretrained.pretrained_files import (
     ORIGIN_KEY,
-    digest_weights,
+    digest_starts,
     list_files,
 )
 from diamond.runtime.inference.trained_run import TrainedRun
@@ -34,6 +37,8 @@ from diamond.runtime.weights.safetensors import READ_ERRORS, read_metadata
 # Settings of a base model's `config.json` that an export may change.
 UPDATED_SETTINGS = ("architectures", "dtype", "torch_dtype", "max_position_embeddings")
 WAY_OUT = "choose another name, or delete it first"
+# Reading a place that has no weights for the run's model raises one of these.
+_NO_WEIGHTS = (DataError, InvalidSchemeError, OSError)
 
 
 def check_spares_base(run: TrainedRun, to: Path) -> None:
@@ -73,8 +78,8 @@ def check_file(path: Path) -> None:
 def check_adapter_directory(run: TrainedRun, directory: Path) -> None:
     """Raises `SetupError` unless an adapter may be written to `directory`."""
     _check_files(directory, ADAPTER_FILE, ADAPTER_CONFIG, (), _is_own_adapter)
-    has_weights = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
-    if has_weights and not _has_base(run, directory):
+    has_model = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+    if has_model and not _has_base(run, directory):
         raise SetupError(
             f"{directory} has a whole model, to which `transformers` would add the "
             f"adapter: {WAY_OUT}"
@@ -137,11 +142,38 @@ def read_origin(run: TrainedRun) -> dict[str, Any]:
     return origin if isinstance(origin, dict) else {}
 
 
+def warn_of_changed_base(run: TrainedRun, warn: LogFn) -> None:
+    """Warns if the place of the run's base now has weights that adapters do not fit."""
+    name, origin = run.scheme.train.pretrained, read_origin(run).get("path")
+    if name is None or not isinstance(origin, str):
+        return
+    path = Path(origin)
+    # The scheme's folder has the cached digests. It is unknown if the name was a link.
+    root = next((x for x in (path, *path.parents) if x / name == path), None)
+    with contextlib.suppress(*_NO_WEIGHTS):  # The base may be on another machine.
+        if not (path.is_file() or path.is_dir()):
+            return
+        if root:
+            base = BaseWeights(run.scheme, root, no_log)
+            has_changed = bool(find_change(base, read_pin(run.directory)))
+        else:
+            has_changed = not _has_base(run, path)
+        if has_changed:
+            warn(
+                f"{path} no longer has the weights that the adapters were trained on: "
+                "restore those, or export the merged model without `--adapter`"
+            )
+
+
 def _has_base(run: TrainedRun, path: Path) -> bool:
     """Returns whether `path` has the weights that the run started from, or a copy."""
-    with contextlib.suppress(DataError, OSError):
-        is_stored = path.is_file() or path.is_dir()  # A pipe would block.
-        return is_stored and digest_weights(path) == read_origin(run).get("digest")
+    pin = read_pin(run.directory)
+    with contextlib.suppress(*_NO_WEIGHTS):
+        if not (pin and (path.is_file() or path.is_dir())):  # A pipe would block.
+            return False
+        if STARTS in pin:
+            return digest_starts(path) == pin[STARTS]
+        return has_weights(run.scheme, path, pin)
     return False
 
 

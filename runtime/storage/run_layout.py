@@ -46,6 +46,7 @@ LEDGER_FILE = "sent.json"
 SENT_RECORD_FILE = ".sent"  # In the local copy of a bucket: what the bucket has.
 PRIVACY_FILE = "privacy.json"
 INPUTS_FILE = "inputs.json"
+PIN_FILE = "pretrained.json"
 # A sweep keeps its journal beside the run directories of its numbered trials.
 JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
 # In a checkpoint's metadata: lines that say what leaves a site, for reports.

@@ -9,6 +9,7 @@ pays for what it uses. `assembly/session.py` makes one.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -112,6 +113,7 @@ class Session:
         has_user_metrics: Whether evaluations call functions of the user.
         method: The way in which a step learns from its examples.
         model_files: The files that the run keeps of a PyTorch model, such as its graph.
+        root: The directory that the scheme's paths are relative to.
     """
 
     scheme: Scheme
@@ -127,6 +129,7 @@ class Session:
     has_user_metrics: bool = False
     method: Method = GRADIENTS
     model_files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    root: Path = Path()
 
     @property
     def regime(self) -> Regime:

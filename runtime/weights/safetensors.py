@@ -12,7 +12,7 @@ import math
 from collections import ChainMap
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ml_dtypes
 import numpy as np
@@ -48,6 +48,14 @@ DTYPES: dict[str, Any] = {
     "BOOL": np.bool_,
 }
 DTYPE_NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
+
+
+class Extent(NamedTuple):
+    """The place of a tensor's bytes in its file."""
+
+    file: Path
+    start: int
+    size: int
 
 
 def read_tensors(path: Path) -> Tensors:
@@ -93,6 +101,16 @@ def read_tensors(path: Path) -> Tensors:
     return tensors
 
 
+def locate_tensor(tensor: NDArray[Any]) -> Extent:
+    """Returns the place of a result of `read_tensors`, or of a range of its rows."""
+    assert tensor.flags.c_contiguous
+    whole: Any = tensor
+    while isinstance(whole.base, np.ndarray):
+        whole = whole.base
+    start = tensor.ctypes.data - whole.ctypes.data if tensor.size else 0
+    return Extent(Path(whole.filename), start, tensor.nbytes)
+
+
 def read_metadata(path: Path) -> dict[str, str]:
     """Returns the strings in a file's header, or raises one of `READ_ERRORS`."""
     with path.open("rb") as file:
@@ -104,6 +122,8 @@ def read_metadata(path: Path) -> dict[str, str]:
 def _read_file(path: Path) -> Tensors:
     try:
         data = np.memmap(path, np.uint8, mode="r")
+        # NumPy resolves links, which in Hugging Face's cache lead to nameless blobs.
+        data.filename = str(path)
         header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
         body_start = LENGTH_BYTES + header_bytes
         if body_start > len(data):

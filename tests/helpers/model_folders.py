@@ -1,13 +1,18 @@
 """Tiny Hugging Face directories with random weights, written without `transformers`."""
 
+import itertools
 import json
+import os
 
 import numpy as np
 from tokenizers import Tokenizer, models, pre_tokenizers
 
+import diamond
+from diamond.dsl.emit import emit_scheme
 from diamond.runtime.weights.safetensors import write_tensors
 
 WORDS = ["user", "bot", "<end>", "red", "blue", "rose", "sky", "?"]
+CHAT_DATA = 'chats { files = "c.jsonl"; batch = 2; held_out = 0.4; pack = false }'
 LLAMA = {
     "model_type": "llama",
     "vocab_size": 10,
@@ -90,3 +95,34 @@ def write_chat_model(folder, **keys):
         "{% for m in messages %}{{ 'bot' if m.role == 'assistant' else 'user' }} "
         "{{ m.content }} <end> {% endfor %}{{ 'bot ' if add_generation_prompt }}"
     )
+
+
+def write_chat_project(root, layout="", data=CHAT_DATA):
+    """Writes a model, chats and `chat.diamond`, and returns that with all settings."""
+    write_chat_model(root / "base")
+    chats = (
+        [{"role": "user", "content": word}, {"role": "assistant", "content": "sky"}]
+        for word in map(" ".join, itertools.product(WORDS[3:], repeat=2))
+    )
+    (root / "c.jsonl").write_text(
+        "".join(json.dumps({"messages": x}) + "\n" for x in chats)
+    )
+    (root / "chat.diamond").write_text(f"""
+        model transformer {{ context = 8 }}
+        data {data}
+        train {{ pretrained = "base"; adapt = lora(rank = 1); steps = 2 }}
+        {layout}
+    """)
+    return emit_scheme(diamond.load(root / "chat.diamond"))
+
+
+def damage_tensor(folder, name, file="model.safetensors"):
+    """Flips the lowest bit of a tensor's last value, and keeps the file's time."""
+    status = (folder / file).stat()
+    data = np.memmap(folder / file, np.uint8)
+    start = 8 + int.from_bytes(data[:8].tobytes(), "little")
+    _, end = json.loads(data[8:start].tobytes())[name]["data_offsets"]
+    with (folder / file).open("r+b") as stream:
+        stream.seek(start + end - 4)
+        stream.write(bytes([data[start + end - 4] ^ 1]))
+    os.utime(folder / file, ns=(status.st_atime_ns, status.st_mtime_ns))

@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.base_copies import BaseDigests
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.expectations import (
@@ -57,6 +58,7 @@ class Reception:
             fetch from `model_folder`. The caller sets both attributes.
         tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
         spool: Keeps the sites' large messages while they arrive.
+        base: The digests of its pretrained model, if the caller sets any.
         guests: The open connections, by number.
         record: The run's record, which `transport.py` and `handover.py` use too.
         label: Formats sites' numbers with their names. The names are shown only to the
@@ -68,6 +70,7 @@ class Reception:
     model_folder: Path
     listing: Listing
     tokenizer: str | None = None
+    base: BaseDigests | None = None
 
     def __init__(
         self,
@@ -190,7 +193,7 @@ class Reception:
         elif not study.has_same_start(ready.start):
             reason = (
                 "starts from other weights than the coordinator; use the same "
-                "pretrained files and version of JAX"
+                "version of JAX"
             )
         else:
             guest.saved = ready.saved
@@ -238,6 +241,6 @@ class Reception:
             guest.owed.allow(expect_fetch(self.listing))
         record, digest = self.record, digest_tokenizer(self.tokenizer or None)
         about = record.scheme, record.run, record.format, record.num_restarts
-        more = self.listing or None, record.hosts, record.origin
+        more = self.listing or None, record.hosts, record.origin, self.base
         offer = protocol.Offer(*about, digest, *more, plugins=self._plugins)
         self.send(guest, offer)

@@ -28,6 +28,7 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
 from diamond.runtime.federation import branches, model_transfer, protocol
+from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.coordinator.changes import RestartError
 from diamond.runtime.federation.coordinator.growth import resize_meta
 from diamond.runtime.federation.coordinator.reception import Reception
@@ -159,6 +160,10 @@ def _serve(
     with contextlib.ExitStack() as stack:
         run = options.run or stack.enter_context(open_run(options.run_dir, scheme.name))
         record, study = _open_record(serving, text, run, options, progress)
+        resumed = run.path if record.saved else None
+        if options.branch_from and record.is_new_branch:
+            resumed, _ = split_checkpoint(options.branch_from)
+        base = offer_base(scheme, options.root, run.path, resumed, progress.note)
         listen = _recall_port(options.listen, run.path, progress)
         authority = Authority.create(
             run.path, name=scheme.name, num_sites=num_sites, address=listen
@@ -176,6 +181,7 @@ def _serve(
         )
         reception.model_folder, reception.listing = options.root / folder, listing
         reception.tokenizer = read_tokenizer(scheme, options.root)
+        reception.base = base
         roster = Roster(reception, authority, run.path, min_sites)
         stack.enter_context(roster.publishing())
         reception.hub = stack.enter_context(
@@ -219,6 +225,9 @@ def _serve(
         elif not record.has_model:
             # A site that could not send the model before may be able to now.
             record.served = []
+        # The final model takes its frozen weights from files that may have been
+        # overwritten during the run.
+        BaseCopy(scheme, options.root, run, base, progress.note).check()
         handover = serving.open_handover(study, reception, run)
         handover.run(lambda: bool(signals), options.patience)
         if not record.has_model:

@@ -209,12 +209,14 @@ class _Site:
             raise SetupError(f"{state.run.path} has another run; {WAY_OUT}")
         protocol.check_plugins(offer.plugins, state.options.plugins)
         state.follow_origin(offer.origin)
-        has_changed = state.dialog.read_offer(offer)
+        has_changed = state.dialog.read_offer(offer) or state.base != offer.base
+        state.base = offer.base
         state.tokenizer = offer.tokenizer
         farewell.check_tokenizer(study, state.tokenizer)
         if study is not None and has_changed:
             raise SetupError(
-                "the coordinator now serves another scheme; join again to see it"
+                "the coordinator now serves another scheme or pretrained model; join "
+                "again to see it"
             )
         if state.file.accepted != state.dialog.digest:
             state.file.result = None
@@ -288,6 +290,7 @@ class ReplicaSite:
             has_own_policy=bool(options.policies),
             note=note,
             known_tokenizer=state.tokenizer,
+            check_base=state.open_base(scheme).check,
             descriptions=options.descriptions,
             rules=rules,
         )

@@ -56,6 +56,7 @@ class SiteSetup:
             one.
         rules: How data is read. A run keeps the rules of the release with which it
             began, so that an upgrade does not change its inputs.
+        check_base: Raises unless the site has the coordinator's pretrained model.
     """
 
     scheme: Scheme
@@ -67,6 +68,7 @@ class SiteSetup:
     known_tokenizer: str | None = None
     descriptions: Descriptions | None = None
     rules: Rules = CURRENT
+    check_base: Callable[[], None] = lambda: None
 
     @property
     def _num_sites(self) -> int:
@@ -105,6 +107,8 @@ class SiteSetup:
             return [scans] * self._num_sites
 
         data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
+        # Opening the data has shown that the policies allow reading the model's files.
+        self.check_base()
         summary = summaries.summarize(scheme, data, self.site)
         if not has_scan:
             # An imported model may have classes that this site lacks, so planning on

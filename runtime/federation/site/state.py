@@ -14,6 +14,7 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.base_copies import BaseCopy, BaseDigests
 from diamond.runtime.federation.branches import check_origin, copy_checkpoint
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
@@ -71,6 +72,7 @@ class SiteState:
         file: The content of the site's `site.json`.
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
+        base: The digests of the coordinator's pretrained model, if it has one.
         num_restarts: How often the coordinator has started the run anew.
         log: The site's metrics, once `open_log` has been called.
     """
@@ -100,7 +102,14 @@ class SiteState:
             identity, self.audit, options.ask_consent, options.who
         )
         self.tokenizer: str | None = None
+        self.base: BaseDigests | None = None
         self.num_restarts = 0
+
+    def open_base(self, scheme: Scheme) -> BaseCopy:
+        """Returns the site's copy of any pretrained model, to be compared."""
+        return BaseCopy(
+            scheme, self.options.root, self.run, self.base, self.progress.note
+        )
 
     def _find_pending_branch(self) -> Path | None:
         """Returns the checkpoint to branch from, unless the site has its own by now."""

@@ -49,6 +49,8 @@ def _open_study(
     description to know what it would send, so it asks for it first.
     """
     options, note = state.options, state.progress.note
+    base = state.open_base(hosted.scheme)
+    base.check_settings(has_data=state.identity.site == 0)
 
     def plan_and_agree(description: Any) -> StageStudy:
         study = plan_stages(
@@ -60,6 +62,7 @@ def _open_study(
             rules=rules,
             descriptions=options.descriptions,
         )
+        base.check_weights(study.list_unread(state.identity.site))
         study.known_tokenizer = state.tokenizer
         state.agree(hosted.scheme, (study.session.data, study), None)
         return study

@@ -37,7 +37,6 @@ from diamond.runtime.federation.study import (
     count_bytes,
     sketch_arrays,
 )
-from diamond.runtime.hub.pretrained.pretrained_files import ORIGIN_KEY
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.schedule import crosses_multiple
 
@@ -160,6 +159,13 @@ class StageStudy(BaseStudy):
         sites = self.list_replicas(stage)
         return sites if self.session.plan.axes[0].is_loose else sites[:1]
 
+    def list_unread(self, site: int) -> set[str]:
+        """Returns the dotted names of the parameters that only other stages hold."""
+        parts = self.job.parts
+        paths = {path for part in parts for path in part.paths}
+        own = parts[site % self.num_stages].paths
+        return {path.replace("/", ".") for path in paths.difference(own)}
+
     def init(self, stage: int) -> State:
         """Returns the initial state of a stage, and reads only its weights."""
         key = jax.random.key(self.session.scheme.train.seed)
@@ -206,7 +212,7 @@ class StageStudy(BaseStudy):
 
     @cached_property
     def digest(self) -> str:
-        """A digest of the planned scheme, the data's shapes, the cut and the weights.
+        """A digest of the planned scheme, the data's shapes, the cut and any graph.
 
         A site is admitted only if its digest equals the coordinator's.
         """
@@ -218,7 +224,6 @@ class StageStudy(BaseStudy):
             [tensor.shape for tensor in session.plan.tensors],
             # Devices may round the rates that an adaptive period follows differently.
             [agreement.course for agreement in session.plan.agreements],
-            session.inputs.get(ORIGIN_KEY, {}).get("digest"),
         ]
         text = json.dumps(facts, sort_keys=True).encode()
         return hashlib.sha256(text + b"".join(session.model_files.values())).hexdigest()
@@ -227,7 +232,7 @@ class StageStudy(BaseStudy):
     def start_sketch(self) -> list[float]:
         """Two numbers that identify the random numbers of the initial weights.
 
-        Nobody has all the weights to compare, and `digest` covers pretrained ones.
+        Nobody has all the weights to compare, and `BaseCopy` checks pretrained ones.
         """
         key = jax.random.key(self.session.scheme.train.seed)
         return sketch_arrays([jax.random.normal(key, (64,), jnp.float32)])

@@ -59,7 +59,7 @@ class ChatTemplate:
     ) -> None:
         message = "the settings of the model's tokenizer are corrupt"
         with as_data_error(message, JSON_ERRORS):
-            sources, self.tokens = _read_settings(files)
+            sources, self.tokens = read_settings(files)
         if not all(isinstance(source, str) and source for source in sources):
             raise DataError(
                 "the model has no chat template: use its variant for chat, often named "
@@ -131,7 +131,7 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
         process.kill()
 
 
-def _read_settings(files: Mapping[str, bytes]) -> tuple[list[Any], dict[str, str]]:
+def read_settings(files: Mapping[str, bytes]) -> tuple[list[Any], dict[str, str]]:
     """Returns the templates without and with tools, and the special tokens by name."""
     settings: dict[str, Any] = {}
     for name in SETTINGS:

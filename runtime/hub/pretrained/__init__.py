@@ -3,5 +3,6 @@
 Start with `start.py`, which loads each device's shard of a file into any model. For the
 built-in `transformer`, `hugging_face.py` first converts the tensors, by the names and
 layouts in `hugging_face_params.py`. `pretrained_files.py` keeps the model's tokenizer
-and configuration with the run, so that an export can include them.
+and configuration with the run, so that an export can include them. `digests.py` tells
+whether two copies of the weights are equal, and `pins.py` remembers those of a run.
 """

@@ -78,15 +78,9 @@ def from_hugging_face(
     model = replace(model, vocabulary=parse_settings(config)["vocabulary"])
     mappings = tuple(map_params(model))
     [embed] = mappings[0].hf_names
-    tensors = _add_prefix(tensors, embed.partition(".")[0])
-    if model.experts is not None:
-        tensors = _split_experts(model, tensors)
-    head = tensors.pop(HEAD, None) if model.tied else None
-    if head is not None:  # A tied matrix may be stored under either name, or both.
-        tensors.setdefault(embed, head)
+    head = tensors.get(HEAD) if model.tied else None
+    tensors = _rename_tensors(model, mappings, tensors)
     expected = {name for mapping in mappings for name in mapping.hf_names}
-    if missing := expected.difference(tensors):
-        raise ValueError(f"the checkpoint has no tensor `{min(missing)}`")
     for name in sorted(tensors):
         if name not in expected and not IGNORED_TENSORS.fullmatch(name):
             raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
@@ -106,6 +100,37 @@ def from_hugging_face(
                 "weights: merge it into them, or move it out of the directory"
             )
     return {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
+
+
+def group_tensors(
+    model: Transformer, tensors: Tensors
+) -> dict[str, list[NDArray[Any]]]:
+    """Returns the tensors from which each parameter is loaded, without reading them.
+
+    Raises:
+        ValueError: If a tensor is missing.
+    """
+    # The size of the vocabulary may be unknown yet, and the names do not depend on it.
+    mappings = tuple(map_params(replace(model, vocabulary=model.vocabulary or 2)))
+    tensors = _rename_tensors(model, mappings, tensors)
+    return {x.name: [tensors[name] for name in x.hf_names] for x in mappings}
+
+
+def _rename_tensors(
+    model: Transformer, mappings: tuple[ParamMapping, ...], tensors: Tensors
+) -> Tensors:
+    """Returns the tensors under the names of `mappings`, or raises `ValueError`."""
+    [embed] = mappings[0].hf_names
+    tensors = _add_prefix(tensors, embed.partition(".")[0])
+    if model.experts is not None:
+        tensors = _split_experts(model, tensors)
+    head = tensors.pop(HEAD, None) if model.tied else None
+    if head is not None:  # A tied matrix may be stored under either name, or both.
+        tensors.setdefault(embed, head)
+    expected = {name for mapping in mappings for name in mapping.hf_names}
+    if missing := expected.difference(tensors):
+        raise ValueError(f"the checkpoint has no tensor `{min(missing)}`")
+    return tensors
 
 
 def _add_prefix(tensors: Tensors, prefix: str) -> Tensors:

@@ -84,7 +84,7 @@ def describe_pretrained(
         return {"pretrained": used} if used else {}
     path = (root / scheme.train.pretrained).resolve()
     entries: dict[str, Any] = {
-        ORIGIN_KEY: {"path": str(path), "digest": digest_weights(path)}
+        ORIGIN_KEY: {"path": str(path), "digest": digest_starts(path)}
     }
     templates = {name: used[name] for name in used if name.endswith(".jinja")}
     if files := used | encode_files(scheme, options, tokenizer) | templates:
@@ -94,8 +94,10 @@ def describe_pretrained(
     return entries
 
 
-def digest_weights(path: Path) -> str:
+def digest_starts(path: Path) -> str:
     """Hashes the start of each tensor, which tells models apart without reading them.
+
+    This misses most damage, so it counts only for a run without a pin (`pins.py`).
 
     Raises:
         DataError: If `read_tensors` fails.
@@ -146,7 +148,7 @@ def encode_files(
             with as_data_error(f"{directory / key} is corrupt", (ValueError,)):
                 parse_json_without_code(files[key])
     if tokenizer is not None and TOKENIZER in files:
-        files = _match_tokenizer(files, tokenizer.encode())
+        files = match_tokenizer(files, tokenizer.encode())
         if not files:
             warning = as_warning(
                 f"`tokenizer` has other token IDs than `{name}/{TOKENIZER}`: "
@@ -156,7 +158,7 @@ def encode_files(
     return {name: base64.b64encode(data).decode() for name, data in files.items()}
 
 
-def _match_tokenizer(files: dict[str, bytes], tokenizer: bytes) -> dict[str, bytes]:
+def match_tokenizer(files: dict[str, bytes], tokenizer: bytes) -> dict[str, bytes]:
     """Returns those of a model's files that are still valid with the run's tokenizer.
 
     The result is empty if the run's tokenizer gives the model's tokens other IDs. It

@@ -23,7 +23,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from numpy.typing import NDArray
 
 from diamond.compiler.step.task import Params, Task
-from diamond.dsl.check.pretrained_files import find_missing_weights
+from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.legality.finding import format_names
@@ -115,12 +115,8 @@ def start_from_weights(
     if options.lacks_weights:
         tensors = _make_zero_tensors(path)
     else:
-        with as_data_error(f"{path} cannot be read"):
-            if path.is_dir() and (problem := find_missing_weights(path)):
-                # Some problems have their own way out, after a colon.
-                advice = "" if ": " in problem else ": copy or download the weights"
-                raise DataError(f"`{name}` {problem}{advice}")
-        tensors = {k: x for k, x in read_tensors(path).items() if k not in spare}
+        stored = read_pretrained(options.root, name)
+        tensors = {k: x for k, x in stored.items() if k not in spare}
     if not isinstance(scheme.model, Transformer) or not (path / CONFIG).exists():
         # Hugging Face tensor names without a config suggest an incomplete download.
         embeddings = ("embed_tokens.weight", "wte.weight", "lm_head.weight")
@@ -153,6 +149,19 @@ def start_from_weights(
         names = format_names(sorted(more))
         note(f"`lora` also adapts what shares a matrix with its `targets`: {names}")
     return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
+
+
+def read_pretrained(root: Path, name: str) -> Tensors:
+    """Returns the tensors in `root / name`, or raises `DataError` with a way out."""
+    if advice := advise_download(name, root):
+        raise DataError(f"`{name}` does not exist: {advice}")
+    path = root / name
+    with as_data_error(f"{path} cannot be read"):
+        if path.is_dir() and (problem := find_missing_weights(path)):
+            # Some problems have their own way out, after a colon.
+            advice = "" if ": " in problem else ": copy or download the weights"
+            raise DataError(f"`{name}` {problem}{advice}")
+    return read_tensors(path)
 
 
 def warn_of_missing_weights(scheme: Scheme, root: Path, note: LogFn) -> bool:

@@ -24,6 +24,7 @@ from diamond.runtime.storage.run_layout import (
     CRASH_FILE,
     EVENTS_FILE,
     METRICS_FILE,
+    PIN_FILE,
     RUN_INFO_FILE,
     SENT_RECORD_FILE,
     RunDirectory,
@@ -159,8 +160,10 @@ def _empty_if_refused(path: Path) -> Iterator[None]:
     except (SetupError, InvalidSchemeError, DataError):
         own = {path / RUN_INFO_FILE, path / lock.RUN_LOCK}
         with contextlib.suppress(OSError):
-            if set(path.iterdir()) == own:
-                for file in own:
+            found = set(path.iterdir())
+            # The digests of pretrained weights are written before some refusals.
+            if found - {path / PIN_FILE} == own:
+                for file in found:
                     file.unlink()
         raise
 

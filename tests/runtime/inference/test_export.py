@@ -46,7 +46,7 @@ def base(tmp_path):
 def tune(base, tmp_path, monkeypatch):
     """Makes a run with LoRA outside of the project, and skips its training."""
 
-    def tune(tokenizer=None, separator=None, log=print, data=None):
+    def tune(tokenizer=None, separator=None, log=print, data=None, is_served=False):
         model = diamond.read_transformer(base, context=4)
         train = diamond.Train(pretrained="base", adapt=diamond.Lora(rank=1))
         inputs = {}
@@ -56,7 +56,8 @@ def tune(base, tmp_path, monkeypatch):
             inputs = {"tokenizer": tokenizer.to_str(), "separator": separator_id}
         scheme = diamond.Scheme("a", model, data, train)
         options = ReadOptions(base.parent, log=log)
-        inputs |= describe_pretrained(scheme, options, inputs.get("tokenizer"))
+        known = None if is_served else inputs.get("tokenizer")
+        inputs |= describe_pretrained(scheme, options, known)
         (tmp_path / "run").mkdir(exist_ok=True)
         RunDirectory(tmp_path / "run").write_inputs(inputs)
         stored = from_hugging_face(model, base, read_tensors(base))
@@ -75,6 +76,15 @@ def tune(base, tmp_path, monkeypatch):
 def read_all(folder):
     paths = (path for path in folder.rglob("*") if path.is_file())
     return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+
+
+def test_a_coordinator_exports_the_tokenizer_of_its_sites(tune, tmp_path) -> None:
+    extended = make_tokenizer()
+    extended.add_special_tokens(["<doc>"])
+    diamond.export(tune(extended, "<doc>"), tmp_path / "alone")
+    diamond.export(tune(extended, "<doc>", is_served=True), tmp_path / "served")
+    assert b"<doc>" in read_all(tmp_path / "served")["tokenizer.json"]
+    assert read_all(tmp_path / "served") == read_all(tmp_path / "alone")
 
 
 def test_what_carries_over_under_each_tokenizer(tune, tmp_path) -> None:

@@ -1,0 +1,157 @@
+"""Any changed value of pretrained weights is noticed, and they are read only once."""
+
+import json
+import shutil
+import tracemalloc
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.actors.roles import run_member
+from diamond.runtime.assembly.pretrained import compare_pretrained
+from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.failures import SetupError
+from diamond.runtime.hub.pretrained import digests, pins
+from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
+from diamond.runtime.hub.pretrained.pretrained_files import ORIGIN_KEY, digest_starts
+from diamond.runtime.weights.safetensors import write_tensors
+from tests.helpers.model_folders import (
+    damage_tensor,
+    make_tensors,
+    write_chat_project,
+    write_folder,
+)
+
+HEAD = "lm_head.weight"
+PLAIN = 'model mlp { }\ntrain { pretrained = "w.safetensors" }'
+
+
+@pytest.fixture
+def scheme(tmp_path):
+    layout = "mesh { site = 2 }\nreplicas over site { }"
+    return load_text(write_chat_project(tmp_path, layout))[0]
+
+
+@pytest.fixture
+def read(scheme, tmp_path):
+    return lambda note=print, **options: BaseWeights(scheme, tmp_path, note, **options)
+
+
+def test_the_last_value_of_each_tensor_counts(read, tmp_path, monkeypatch):
+    monkeypatch.setattr(digests, "CHUNK_BYTES", 97)
+    for name in make_tensors():
+        before = read().digests
+        damage_tensor(tmp_path / "base", name)
+        [(changed, _)] = read().digests.items() - before.items()
+    assert read().find_difference(before).startswith(f"`{changed}` in ")
+    assert read(unread={changed}).find_difference(before) is None
+
+
+def test_the_files_of_a_copy_may_be_cut_and_linked_in_any_way(read, scheme, tmp_path):
+    expected, base = read().digests, tmp_path / "base"
+    (base / "model.safetensors").unlink()
+    tensors = {key.removeprefix("model."): x for key, x in make_tensors().items()}
+    index = {name: f"{i % 3}.safetensors" for i, name in enumerate(tensors)}
+    (base / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": index})
+    )
+    for file in {*index.values()}:
+        own = {name: x for name, x in tensors.items() if index[name] == file}
+        write_tensors(tmp_path / f"blob{file[0]}", own)
+        (base / file).symlink_to(f"../blob{file[0]}")
+    assert read().digests == expected and has_weights(scheme, base, expected)
+    damage_tensor(base, "embed_tokens.weight", "1.safetensors")
+    assert (
+        read().find_difference(expected) == f"`embed` in {base}/1.safetensors differs"
+    )
+    assert not has_weights(scheme, base, expected)
+
+
+@pytest.mark.parametrize(
+    "other", [{}, {"w": np.zeros((3, 2), "f4")}, {"w": np.zeros((2, 3), "i4")}]
+)
+def test_a_tensors_presence_shape_and_type_count(other, tmp_path):
+    odd = {"empty": np.zeros((0, 3)), "scalar": np.ones(())}
+    write_tensors(tmp_path / "w.safetensors", odd | {"w": np.zeros((2, 3), "f4")})
+    arguments = load_text(PLAIN)[0], tmp_path, print
+    expected = BaseWeights(*arguments).digests
+    write_tensors(tmp_path / "w.safetensors", odd | other)
+    assert BaseWeights(*arguments).find_difference(expected).startswith("`w` in ")
+
+
+def test_a_tensor_is_never_held_whole(tmp_path):
+    write_tensors(tmp_path / "w.safetensors", {"w": np.zeros(2**23 + 1, np.uint8)})
+    base = BaseWeights(load_text(PLAIN)[0], tmp_path, print)
+    tracemalloc.start()
+    try:
+        assert base.digests and tracemalloc.get_traced_memory()[1] < 2**21
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_large_file_is_read_again_only_after_a_change(read, tmp_path, monkeypatch):
+    expected, notes = read().digests, []
+    monkeypatch.setattr(digests, "MAX_UNCACHED_BYTES", 0)
+    monkeypatch.setattr(digests, "NOTE_BYTES", 10_000)
+    assert read(notes.append).digests == expected
+    assert len(notes) == 2
+    with monkeypatch.context() as patch:
+        patch.delattr(digests, "_hash_extent")
+        assert read().digests == expected
+    damage_tensor(tmp_path / "base", HEAD)
+    assert read().find_difference(expected)
+
+
+def test_a_run_without_a_pin_is_known_by_its_first_values(read, tmp_path):
+    origin = {ORIGIN_KEY: {"digest": digest_starts(tmp_path / "base")}}
+    (tmp_path / "inputs.json").write_text(json.dumps(origin))
+    write_folder(tmp_path / "base", {key: -x for key, x in make_tensors().items()})
+    pins.pin_or_warn(read(), tmp_path, tmp_path)
+    (tmp_path / "inputs.json").unlink()  # A resumed run replaces it.
+    with pytest.raises(SetupError, match="base differs from the weights that the run"):
+        pins.pin_or_refuse(read(), tmp_path, tmp_path)
+    write_folder(tmp_path / "base")
+    pins.pin_or_refuse(read(), tmp_path, tmp_path)
+    assert pins.read_pin(tmp_path) == read().digests
+
+
+@pytest.mark.parametrize("text", ["{", "[]", '{"format": 2, "digests": {}}'])
+def test_a_pin_that_cannot_be_read(text, tmp_path):
+    (tmp_path / "pretrained.json").write_text(text)
+    with pytest.raises(SetupError, match=r"pretrained\.json cannot be read.*restore"):
+        pins.read_pin(tmp_path)
+
+
+def test_a_process_needs_the_weights_of_the_first(read, scheme, tmp_path):
+    first = read().digests
+    peers = SimpleNamespace(all_gather=lambda x: [x], run_on_first=lambda _: first)
+    session = SimpleNamespace(scheme=scheme, root=tmp_path, peers=peers)
+    compare_pretrained(session, print)
+    damage_tensor(tmp_path / "base", HEAD)
+    with pytest.raises(SetupError, match=r"model\.safetensors differs.*all hosts"):
+        compare_pretrained(session, print)
+
+
+@pytest.mark.slow
+def test_a_run_whose_base_has_changed(scheme, tmp_path, monkeypatch, capsys):
+    def call(command, exit_code=0):
+        assert run_guarded(diamondc, command.split()) == exit_code
+        return " ".join(capsys.readouterr().err.split())
+
+    monkeypatch.chdir(tmp_path)
+    call("run chat.diamond --out run")
+    assert "no longer" not in call("export run --adapter --to adapter")
+    damage_tensor(tmp_path / "base", HEAD)
+    branch = "branch --branch-from run/checkpoints/step-00000002"
+    for out in ("run", branch):
+        assert "`head.kernel` in base/" in call(f"run chat.diamond --out {out}")
+    assert "no longer has the weights" in call("export run --adapter --to adapter")
+    shutil.copytree("base", "copy")
+    assert "has a whole model" in call("export run --adapter --to copy", 2)
+    launch = "launch chat.diamond --out run --engine actors --hosts 2"
+    assert "restore those" in call(launch, 2)
+    with pytest.raises(SetupError, match=r"`head\.kernel` .* all hosts"):
+        run_member(scheme, tmp_path, tmp_path / "run", None, None, is_stage=False)
