@@ -97,8 +97,8 @@ def join(
     forbids. Its checkpoints stay on this machine.
 
     A broken connection is dialed again, and the same command resumes after a restart.
-    At the end, the run directory has the model for `predict` and `export`. Requires
-    the extra `sites`.
+    Either way, a large transfer goes on where it broke. At the end, the run directory
+    has the model for `predict` and `export`. Requires the extra `sites`.
 
     If the sites are the stages of a pipeline, only site 0 needs data. Its tokens and
     all activations go to the other sites through the coordinator, and reveal the text,

@@ -61,7 +61,8 @@ from diamond.runtime.failures import InvalidSchemeError
     default=3600,
     show_default=True,
     metavar="SECONDS",
-    help="Time after which a site that is connected but does not answer is dropped.",
+    help="Time after which a connected site is dropped, if it owes an answer and no "
+    "message to or from it makes progress.",
 )
 @options.overrides
 @plugins
@@ -106,7 +107,8 @@ def serve(
     learning by sums cannot branch.
 
     Ctrl-C has the sites save, and stops. After that or a crash, the same command
-    resumes, and the sites return by themselves. Requires the extra `sites`.
+    resumes, and the sites return by themselves. The exit code is 0 only if the model
+    has arrived here. Requires the extra `sites`.
 
     A site that joins after the start adopts the others' classes, and the means and
     deviations that standardize their columns. The sites' sizes, by which

@@ -199,6 +199,8 @@ def _serve(
         advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
         if record.is_new_branch:
             advice += ", and have them join with --branch-from"
+        elif record.result is not None:
+            advice = "only the model is left to hand over"
         elif record.saved and study:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
             if min_sites == num_sites:
