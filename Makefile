@@ -1,7 +1,9 @@
 # Every target does its own set-up: Python >= 3.11 and make are all it takes.
 #
 #   make demo                     train on the digits over 8 virtual devices
-#   make test                     all tests but the slow ones
+#   make test                     the cheap tests, and a whole run on each engine
+#   make test-merge               all other tests but the slow ones
+#   make durations                measure anew which tests are cheap
 #   make test-share               a share of the slow ones; .ci/share says which
 #   make next-share               advance that number, once for each merge
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
@@ -24,20 +26,30 @@ ADD_COMPILER := $(PIP) install --quiet --no-compile --no-deps -c .ci/compilers.l
 WITH_TORCH = PYTHONPATH="$(CURDIR)/$<"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
-.PHONY: demo compilers quick test test-share next-share test-all
+.PHONY: demo compilers quick test test-merge durations test-share next-share test-all
 .PHONY: check docs bench frontier format clean
 
 demo: $(STAMP)
 	$(BIN)/diamondc run examples/digits.diamond --out $(RUN)
 
 # What was compiled is kept for the next time.
-quick: export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
+quick test test-merge: export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
 quick: $(STAMP)
 	$(BIN)/ruff check
 	$(PYTEST) -m "not slow" --changed --within 70
 
 test: $(STAMP)
-	$(PYTEST) -m "not slow"
+	$(PYTEST) -m "not slow and not merge"
+
+test-merge: $(STAMP)
+	$(PYTEST) -m merge
+
+# A case may be cheap only because a costly one has compiled for it. The second run, which
+# lacks the costly ones, finds those.
+durations: $(STAMP)
+	rm -f .ci/durations
+	$(PYTEST) -m "not slow" --record-durations
+	$(PYTEST) -m "not slow and not merge" --record-durations
 
 test-share: $(VENV)/torch-2.13.0 compilers
 	$(WITH_TORCH) $(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),counter/24)

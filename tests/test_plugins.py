@@ -1,4 +1,4 @@
-"""The suite's own plugins: unexpected skips, shares, and covers of products."""
+"""The suite's own plugins: unexpected skips, shares, tiers, and covers of products."""
 
 import os
 import re
@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.shares import COUNTER, Share, deal_tests, parse_share
+from tests.helpers.tiers import DURATIONS, read_durations
 
 ROOT = Path(__file__).parent.parent
 SKIPS = """
@@ -24,6 +25,34 @@ def test_in_the_call():
 @pytest.mark.skip(reason="some day")
 def test_by_a_mark():
     pass
+"""
+COSTLY = """
+import pytest
+from tests.helpers import tiers
+
+spent = []
+tiers.measure_processor_time = lambda: sum(spent)
+
+@pytest.fixture(scope="module")
+def trained():
+    spent.append(5)
+
+def test_first_user(trained):
+    spent.append(1)
+
+def test_second_user(trained):
+    pass
+
+def test_cheap():
+    pass
+
+@pytest.mark.whole_run
+def test_whole():
+    spent.append(9)
+
+@pytest.mark.slow
+def test_slow():
+    spent.append(8)
 """
 NUMBERED = """
 import pytest
@@ -151,3 +180,12 @@ def test_covers_keep_every_pair_or_value_and_mark_the_rest_slow(tmp_path):
     assert sorted(map("".join, kept["values"])) == ["ax1", "by2", "cz3"]
     assert re.findall(r"^test_some.py::test_named\[(.*)\]", output, re.M) == ["bx1"]
     assert "test_named has no case 'bx9'" in output
+
+
+def test_costly_cases_and_all_users_of_a_costly_fixture_wait_for_a_merge(tmp_path):
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / "test_some.py").write_text(COSTLY)
+    run_pytest(tmp_path, "tiers", "--record-durations")
+    assert [*read_durations(tmp_path / DURATIONS).values()] == [6, 5, 8, 9]
+    _, output = run_pytest(tmp_path, "tiers", "--collect-only", "-q", "-m", "merge")
+    assert re.findall(r"::test_(\w+)", output) == ["first_user", "second_user"]

@@ -35,6 +35,7 @@ def test_run_ends_with_one_json_object(call, scheme, tmp_path):
     assert "compiling ..." in err
 
 
+@pytest.mark.whole_run
 def test_run_goes_on_and_ends_the_same(call, scheme, tmp_path):
     short = ("--out", tmp_path / "twice", "--set", "train.steps=5")
     assert call("run", scheme, *short)[0] == 0
@@ -46,6 +47,7 @@ def test_run_goes_on_and_ends_the_same(call, scheme, tmp_path):
     assert json.loads(twice)["metrics"] == json.loads(once)["metrics"]
 
 
+@pytest.mark.whole_run
 def test_both_engines_train_the_same(call, scheme, tmp_path):
     losses = []
     for engine in ("mesh", "reference"):

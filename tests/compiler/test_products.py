@@ -4,7 +4,7 @@
 * fp32, 20 single steps from the same state, all of the state: within 1e-5, but for
   entries that rounded the other way, of which there may be 1 in 100,000.
 
-`make test` runs every setting and the usual pairs of terms over one axis, and some
+Every merge runs every setting and the usual pairs of terms over one axis, and some
 schemes on a task whose tensors are larger than a block, in fp64. `make test-all` runs
 every legal pair and, in both precisions, the whole product over one axis, every eighth
 pair of axes, and drawn schemes.
@@ -44,7 +44,7 @@ LARGE: dict[str, Callable[[str], Sequence[Scheme]]] = {
 }
 
 
-# `make test` holds them in fp64, where nothing hides behind rounding.
+# Every merge holds them in fp64, where nothing hides behind rounding.
 each_precision = pytest.mark.parametrize(
     "precision", ["fp64", pytest.param("fp32", marks=pytest.mark.slow)]
 )

@@ -6,7 +6,7 @@
 * every strategy that such models support, inside or outside of exchanges in which one
   choice of the three is not the default.
 
-`make test` has only the single cases of `step/test_model_variables.py`.
+Every merge has only the single cases of `step/test_model_variables.py`.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""A pytest plugin: `make test` runs a cover of a product, and `make test-all` all.
+"""A pytest plugin: every merge runs a cover of a product, and `make test-all` all.
 
 Each of these marks keeps some cases of a parametrized test and marks the others slow.
 A case that is slow already is never kept, and needs no cover.
@@ -17,9 +17,9 @@ import pytest
 
 Case = TypeVar("Case")
 MARKS = {
-    "pairwise": "`make test` runs cases in which every two values meet",
-    "each_value": "`make test` runs cases that have every value",
-    "fast_cases": "`make test` runs the cases with the given ids",
+    "pairwise": "every merge runs cases in which every two values meet",
+    "each_value": "every merge runs cases that have every value",
+    "fast_cases": "every merge runs the cases with the given ids",
 }
 
 

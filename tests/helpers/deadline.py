@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-REASON = "out of time: `make test` runs it"
+REASON = "out of time: every merge runs it"
 
 
 @contextlib.contextmanager

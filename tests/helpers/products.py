@@ -131,7 +131,7 @@ CODECS = _and_others(
 
 # Rule, centralization and codec of each axis of so many members, outermost first: for
 # tensors larger than a block, whose last block is filled in part. The first five, which
-# have each kind of these once, are what `make test` runs.
+# have each kind of these once, are what every merge runs.
 _LARGER: tuple[tuple[tuple[int, ...], tuple[tuple[Any, Any, Any], ...]], ...] = (
     ((4,), ((Synchronous(), AllReduce(), Sign()),)),
     ((4,), ((Synchronous(), ParameterServer(), Sign(block=256)),)),
@@ -251,7 +251,7 @@ def pairwise(precision: str = "fp32") -> list[Scheme]:
 
 @functools.cache
 def split_pairwise(precision: str = "fp32") -> tuple[list[Scheme], list[Scheme]]:
-    """Returns those of `pairwise` that `make test` runs, and the others.
+    """Returns those of `pairwise` that every merge runs, and the others.
 
     The first have every setting, and every pair with a centralization. A codec meets
     only `synchronous` and `local` for sure: one hands it gradients, one displacements.

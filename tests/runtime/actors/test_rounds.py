@@ -17,6 +17,7 @@ DILOCO = write_scheme("""
 """)
 
 
+@pytest.mark.whole_run
 def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
     run = simulate(DILOCO, tmp_path)
     run.assert_equal_to_mesh()

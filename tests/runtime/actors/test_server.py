@@ -33,6 +33,7 @@ def list_lots(*runs):
     return sorted(event["lot"] for run in runs for event in run.select("pushed"))
 
 
+@pytest.mark.whole_run
 def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
     run = simulate(ASYNCHRONOUS, tmp_path, delays={3: 0.6}, kill_at={0: 1.2})
     assert list_lots(run) == list(range(4 * STEPS))

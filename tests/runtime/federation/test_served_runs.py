@@ -61,6 +61,7 @@ def tamper(monkeypatch, change):
     monkeypatch.setattr(join.MeteredLink, "send", lambda s, m: send(s, change(m)))
 
 
+@pytest.mark.whole_run
 def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkeypatch):
     weighted = f"{DILOCO}; centralization = allreduce(weights = examples)"
     study = consortium(weighted, train="evaluate = 8; checkpoint = 8")

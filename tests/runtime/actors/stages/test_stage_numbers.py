@@ -88,6 +88,7 @@ CASES = {
 
 @pytest.mark.fast_cases("plain")
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.whole_run
 def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(name, tmp_path):
     text = write_scheme(tmp_path, **CASES[name])
     simulate(text, tmp_path, tmp_path / "run").assert_equal_to_mesh()
