@@ -58,7 +58,8 @@ def download_root(location: Path, scheme: Scheme, note: Callable[[str], None]) -
     root = (top := find_copies() / f"data-{digest}") / location
     with wrap_os_errors(f"{find_copies()} cannot be written"):
         root.mkdir(parents=True, exist_ok=True)
-        marks.mark_in_use(top)
+        # With a lock in place of the mark, the next line would wait for ever.
+        marks.mark_in_use(top, may_lock=False)
         with files.lock_directory(find_copies()):
             for path in _list_files(root):
                 own = path.relative_to(root).as_posix()

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from diamond.runtime.checkpoints.identity import describe_run
+from diamond.runtime.storage.caches.former_copies import read_inherited_time
 from diamond.runtime.storage.caches.seals import read_checksum
 from diamond.runtime.system.plugin_errors import list_plugin_files
 from diamond.runtime.training.session import Session
@@ -71,7 +72,8 @@ def hash_files(paths: Iterable[Path]) -> str:
         status = path.stat()
         if status.st_size > MAX_HASHED_BYTES and (checksum := read_checksum(path)):
             # Images that are decoded again get another time, but are the same data.
-            digest.update(f"{status.st_size} {checksum}".encode())
+            version = read_inherited_time(path, checksum) or checksum
+            digest.update(f"{status.st_size} {version}".encode())
         elif status.st_size > MAX_HASHED_BYTES:
             digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
         else:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.caches.entries import load_entry
-from diamond.runtime.storage.caches.rule import WRITE_HINT
+from diamond.runtime.storage.caches.rule import CACHE_DIR, WRITE_HINT
 from diamond.runtime.storage.caches.seals import make_cache_key
 
 # The default corpus has this many bytes, few enough to load without noticeable delay.
@@ -54,6 +54,16 @@ def save_standard_library(root: Path) -> Path:
 
     with as_data_error("the default text cannot be cached", hint=WRITE_HINT):
         return load_entry(root, "text", make_cache_key(text), {}, read, write)
+
+
+def name_standard_library(root: Path) -> Path:
+    """Returns the path by which stored runs and sweeps know that text.
+
+    No file lies there. The path of the cached file would not do, since it depends on
+    which cache can be written.
+    """
+    key = make_cache_key(read_standard_library().tobytes())
+    return root / CACHE_DIR / f"standard-library-{key}.txt"
 
 
 def _read_file(path: Path) -> Bytes:

@@ -26,6 +26,7 @@ from diamond.runtime.data import old_formats
 from diamond.runtime.data.corpus import documents, old_runs, store
 from diamond.runtime.data.corpus.dataset import TextDataset
 from diamond.runtime.data.corpus.default_text import (
+    name_standard_library,
     read_standard_library,
     save_standard_library,
 )
@@ -61,6 +62,8 @@ class _Corpus(NamedTuple):
 
     shards: Sequence[store.Shard]
     token_files: Sequence[Piece] = ()
+    # A fingerprint has this path in place of that of the default text's cached file.
+    alias: Path | None = None
 
     @property
     def tokens(self) -> TokenSequence:
@@ -179,7 +182,8 @@ def _open_default(vocabulary: Vocabulary, options: ReadOptions) -> _Corpus:
     # The text is cut off at a fixed size, so its end need not be valid UTF-8.
     encoder = old_runs.make_encoder(vocabulary, is_raw=True)
     path = save_standard_library(options.root)
-    return _Corpus(store.load_shards([path], encoder, options.root, options.log))
+    shards = store.load_shards([path], encoder, options.root, options.log)
+    return _Corpus(shards, alias=name_standard_library(options.root))
 
 
 def _open_files(
@@ -404,7 +408,7 @@ def _make_fingerprint(
     checksums = {}
     if sum(len(corpus.paths) for corpus in corpora) <= MAX_LISTED_FILES:
         checksums = {
-            make_digest_key(path, options.root): each[:8]
+            make_digest_key(corpus.alias or path, options.root): each[:8]
             for corpus in corpora
             for shard in corpus.shards
             for path, each in zip(shard.paths, shard.record.digests, strict=True)

@@ -52,6 +52,7 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 from diamond.runtime.storage.caches import rule, seals
 from diamond.runtime.storage.caches.entries import load_entry
+from diamond.runtime.storage.caches.former_copies import inherit_time
 from diamond.runtime.system.notes import FIRST_RUN
 
 # This number is part of the cache's key, and must be raised whenever `decode_image`
@@ -252,6 +253,10 @@ def _decode_cached(
             _append_missing_images(file, paths, framing, dtype, options)
             file.flush()
             files.sync(descriptor)
+        # This comes before the seal, so that a start that is killed here repeats it.
+        if path.stat().st_size > MAX_EAGER_BYTES:
+            former = _name_former_copy(version, framing, stamps)
+            inherit_time(path, options.root / rule.CACHE_DIR / former)
         seals.seal_file(path)
 
     with as_data_error("the images cannot be read"):
@@ -266,6 +271,15 @@ def _decode_cached(
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
     return BlockRows(path, array, paths) if is_large else np.array(array)
+
+
+def _name_former_copy(
+    version: int, framing: Framing, stamps: dict[Path, rule.Stamp]
+) -> str:
+    """Returns the name under which release 0.4.0 has cached these images."""
+    sources = [(str(path), x.size, x.mtime_ns) for path, x in stamps.items()]
+    form = framing.size if framing == Framing(framing.size) else framing
+    return f"{seals.make_cache_key(repr((version, form, sources)).encode())}.npy"
 
 
 def _append_missing_images(

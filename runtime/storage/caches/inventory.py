@@ -47,8 +47,9 @@ KEPT_KINDS = ("party", "checkpoints", "journal")
 COMPILED_SECONDS = 30 * 24 * 3600
 MIN_STALE_BYTES = 2**30  # Fewer stale bytes are not worth a warning.
 _OWN_FILE = re.compile(
-    r"((\d+-\d+-)?[0-9a-f]{16,64}(-\d+|-compact)?|sources|pixels|result|default|stale)"
-    r"(\.(arrow|numbers|json|npy|txt|tokens|origin|program))?(\.seal)?"
+    r"((\d+-\d+-)?[0-9a-f]{16,64}(-\d+|-compact)?"
+    r"(\.(arrow|numbers|json|tokens|origin|program))?"
+    r"|sources\.origin|pixels\.npy|result\.json|default\.txt|stale\.txt)(\.seal)?"
 )
 
 

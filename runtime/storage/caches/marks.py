@@ -27,14 +27,24 @@ _CLAIM = "clearing"
 _marks: set[Path] = set()
 
 
-def mark_in_use(entry: Path) -> None:
-    """Protects an entry, which need not exist yet. Call this before looking into it."""
+def mark_in_use(entry: Path, *, may_lock: bool = True) -> None:
+    """Protects an entry, which need not exist yet. Call this before looking into it.
+
+    Args:
+        entry: The file or folder to protect.
+        may_lock: Whether to lock the folder around it if no mark can be set.
+
+    Raises:
+        OSError: If no mark can be set, and `may_lock` is false.
+    """
     folder = entry.parent.absolute()
     mark = folder / f".{entry.name}.{_start_marking(os.getpid())}{files.CLAIM_SUFFIX}"
     try:
         os.close(files.open_regular(folder, mark.name, os.O_WRONLY | os.O_CREAT))
         _marks.add(mark)
     except OSError:
+        if not may_lock:
+            raise
         with contextlib.suppress(OSError):
             _share_lock(folder)
     refresh(mark)

@@ -158,6 +158,9 @@ def make_entry(root: Path, choices: list[Path], sources: Collection[Path]) -> Pa
     if entry != choices[0]:
         # Away from the data, no mount or list of access that guards it guards the copy.
         entry.mkdir(mode=0o700, exist_ok=True)
+        files.check_directory(entry)
+        with contextlib.suppress(OSError):  # Some file systems have no modes.
+            entry.chmod(0o700)  # Release 0.4.0 may have left `tokens/` open.
     _make_writable(entry)
     restrict_access(entry, sources)
     return entry

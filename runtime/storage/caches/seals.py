@@ -55,7 +55,7 @@ def find_seal(path: Path) -> Path:
 def seal_file(path: Path) -> None:
     """Records the checksum of a file that is complete."""
     write_sealed_json(
-        find_seal(path), [_compute_checksum(path), path.stat().st_ctime_ns]
+        find_seal(path), [compute_checksum(path), path.stat().st_ctime_ns]
     )
 
 
@@ -80,7 +80,7 @@ def check_seal(path: Path, *, reads_all: bool = False) -> None:
     changed_ns = path.lstat().st_ctime_ns
     if reads_all or changed_ns != sealed_ns:
         # Without a time, the seal has every later check read the file and fail too.
-        verified_ns = changed_ns if _compute_checksum(path) == checksum else None
+        verified_ns = changed_ns if compute_checksum(path) == checksum else None
         if verified_ns != sealed_ns:
             with contextlib.suppress(OSError):  # The cache may be read-only.
                 write_sealed_json(find_seal(path), [checksum, verified_ns])
@@ -88,7 +88,8 @@ def check_seal(path: Path, *, reads_all: bool = False) -> None:
             raise ValueError(f"{path} is damaged")
 
 
-def _compute_checksum(path: Path) -> int:
+def compute_checksum(path: Path) -> int:
+    """Reads a whole file, and returns the checksum that its seal would have."""
     checksum = 0
     with os.fdopen(files.open_regular(path.parent, path.name), "rb") as file:
         while chunk := file.read(2**18):

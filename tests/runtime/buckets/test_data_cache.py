@@ -77,6 +77,24 @@ def test_the_cache_stays_within_its_limit(memory, monkeypatch, tmp_path):
     assert party.exists()
 
 
+def test_a_download_that_cannot_set_its_mark_does_not_wait_for_itself(
+    memory, monkeypatch
+):
+    def refuse(*_):
+        raise OSError("the quota is used up")
+
+    # A lock that would be waited for raises an error instead.
+    lock = data_cache.files.try_flock
+    monkeypatch.setattr(
+        data_cache.files, "try_flock", lambda x, **_: lock(x, wait=False)
+    )
+    memory.store.put("a/1.txt", b"text")
+    fetch(memory, "*.txt")
+    monkeypatch.setattr(data_cache.files, "open_regular", refuse)
+    with pytest.raises(SetupError, match="cannot be written: the quota"):
+        fetch(memory, "*.txt")
+
+
 def test_python_opens_data_in_a_bucket(memory):
     memory.store.put("a/x.txt", b"abc" * 1000)
     model, data = diamond.Transformer(context=8), diamond.Text(files="x.txt", batch=2)

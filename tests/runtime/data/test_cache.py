@@ -1,5 +1,6 @@
 """A cache serves no replaced or damaged data, and is no more open than the data."""
 
+import hashlib
 import json
 import os
 import shutil
@@ -18,6 +19,8 @@ from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.comparison import identity
 from diamond.runtime.data.corpus import default_text
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.paths import stat_file
+from diamond.runtime.data.readers import images
 from diamond.runtime.failures import DataError
 from diamond.runtime.federation.site import compilation_cache
 from diamond.runtime.storage import files
@@ -25,6 +28,7 @@ from diamond.runtime.storage.caches import inventory, marks, rule, seals
 from diamond.runtime.storage.caches.rule import restrict_access
 from diamond.runtime.tables.files import source
 from diamond.runtime.tables.sites import join
+from tests.helpers.chats import make_byte_tokenizer
 
 TERMS = {
     "t.csv": Table("t.csv", "y", 2),
@@ -187,10 +191,28 @@ def test_a_party_keeps_its_means_although_its_folder_cannot_be_written(root):
     assert path.stat().st_mode & 0o777 == 0o600 and str(path) in notes[0]
 
 
-def test_the_default_text_needs_no_writable_folder(root, monkeypatch):
-    monkeypatch.setattr(default_text, "read_standard_library", lambda: np.uint8([97]))
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_the_default_text_keeps_the_name_that_runs_have_stored(
+    root, monkeypatch, is_writable
+):
+    text = b"some words " * 999
+    monkeypatch.setattr(
+        default_text, "read_standard_library", lambda: np.uint8([*text])
+    )
+    folder = root / "photos"  # The user's cache lies outside it.
+    make_byte_tokenizer().save(str(folder / "tokenizer.json"))
+    if not is_writable:
+        (folder / ".diamond").touch()
+    options = ReadOptions(folder, model=Transformer(context=8))
+    data = open_data(Text(tokenizer="tokenizer.json", batch=2), options)
+    name = f".diamond/standard-library-{seals.make_cache_key(text)}.txt"
+    assert list(data.fingerprint.checksums) == [f"data contents of {name}"]
+
+
+def test_tokens_are_private_in_a_folder_that_an_earlier_release_left_open(root):
     (root / ".diamond").touch()
-    assert default_text.save_standard_library(root).read_text() == "a"
+    (root / "home/diamondc/tokens").mkdir(parents=True)
+    assert find_readers(root, "t.jsonl") == 0
 
 
 @pytest.mark.parametrize("name", TERMS)
@@ -214,6 +236,36 @@ def test_a_sweep_recognizes_images_that_were_decoded_again(root, monkeypatch):
     shutil.rmtree(root / ".diamond")
     read(root, "photos/b/0.png")
     assert identity.hash_files(list_copies(root)) == before
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_sweep_of_an_earlier_release_goes_on_if_its_images_are_the_same(
+    root, cache, monkeypatch, is_replaced
+):
+    monkeypatch.setattr(identity, "MAX_HASHED_BYTES", 0)
+    monkeypatch.setattr(images, "MAX_EAGER_BYTES", 0)
+
+    def hash_images():
+        read(root, "photos/b/0.png")
+        return identity.hash_files(root.rglob(images.PIXELS_FILE))
+
+    hash_images()
+    versions = [(str(x), *stat_file(x)) for x in sorted(root.rglob("*.png"))]
+    key = seals.make_cache_key(repr((3, (2, 2), versions)).encode())
+    former = list_copies(root)[0].rename(root / f".diamond/{key}.npy")
+    shutil.copy(former, former.with_stem(KEY))  # The images once had another path.
+    os.utime(former, ns=(7, 7))
+    stored = hashlib.sha256(f"{former.stat().st_size} 7".encode()).hexdigest()
+    if is_replaced:
+        change(root, "photos/b/0.png")
+    assert (hash_images() != stored) == is_replaced
+    marks.remove_marks()
+    cache("--clear")
+    assert not former.exists() and (hash_images() != stored) == is_replaced
+    if not is_replaced:
+        marks.remove_marks()
+        change(root, "photos/b/0.png")
+        assert hash_images() != stored
 
 
 @pytest.mark.parametrize("name", ["t.csv", "photos/b/0.png"])
@@ -260,6 +312,7 @@ def test_the_command_deletes_no_result_and_nothing_of_the_users(root, cache):
     beside, own = root / ".diamond", root / "home/diamondc"
     bucket = f"buckets/data-{KEY}/s3/lab"
     kept = create(beside, f"party0-{KEY}.json", "notes.json", "tokens/notes.txt")
+    kept += create(beside, "tokens/sources.txt", f"tokens/{KEY}.txt", f"{KEY}/result")
     kept += create(own, "compare.jsonl", "unsent/a/b", "buckets/ab-1-cd/s3/run.json")
     kept += create(own, f"{bucket}/.diamond/party1-{KEY}.json")
     kept += create(root, f"mine/{KEY}.json")
