@@ -243,7 +243,7 @@ def compile_traced(
         replace: May compute collectives in another way, on CPUs only.
         has_all_replicas: Whether no host outside `mesh` must compute the same update.
     """
-    lowered: jax.stages.Lowered = _lower(traced, mesh, replace)
+    lowered: jax.stages.Lowered = _lower(traced, mesh, replace, has_all_replicas)
     options = get_compiler_options(mesh)
     # XLA's loops use half of AVX-512's width by default. At the full width `rsqrt`
     # rounds differently, so a replica would drift from one on a host with AVX2.
@@ -300,6 +300,7 @@ def _lower(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
     replace: ReplaceCollective | None,
+    has_all_replicas: bool = False,
 ) -> Any:
     """Lowers with rules of Diamond's own, which leave other programs as they are."""
     from jax._src.interpreters import mlir
@@ -315,12 +316,10 @@ def _lower(
         from jax._src.lax.lax import _dot_general_lower
 
         numbers = params["dimension_numbers"]
-        multiply = find_faster_product(context.avals_in, numbers)
-        # With AVX-512, Eigen multiplies a convolution's stacks of small matrices about
-        # as fast as YNNPACK, so transposing them would only add time.
-        _, (stacked_dims, _) = numbers
-        if is_nested and stacked_dims and is_tuned_for_avx512():
-            multiply = None
+        # The libraries round differently, so hosts that repeat one update must choose
+        # alike. A convolution is no part of an update.
+        has_avx512 = (has_all_replicas or is_nested) and is_tuned_for_avx512()
+        multiply = find_faster_product(context.avals_in, numbers, has_avx512)
         # A precision such as `highest` changes nothing on a CPU, but an algorithm that
         # a model names, such as `F64_F64_F64`, would be lost.
         is_plain = isinstance(params["precision"], tuple | None)

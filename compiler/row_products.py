@@ -3,6 +3,8 @@
 That gradient is `x.T @ dy`, which sums over the rows of both operands. JAX 0.10 gives
 such a product to Eigen, and a plain one to YNNPACK, which is nearly twice as fast. So
 it pays to transpose one operand first. JAX 0.12 needs no such help.
+
+With AVX-512, the two libraries are about equally fast, and few products are rewritten.
 """
 
 import math
@@ -19,16 +21,20 @@ MIN_VALUES = 2**15
 MIN_STACKED_VALUES = 2**14
 # A matrix is transposed in strips of this many columns, which stay in the cache.
 _STRIP_WIDTH = 16
+# Rows of a multiple of this many values lie whole pages apart. They then compete for
+# the same places in the cache, which slows Eigen down.
+_PAGE_VALUES = 1024
 
 
 def find_faster_product(
-    operands: Sequence[Any], dimension_numbers: Any
+    operands: Sequence[Any], dimension_numbers: Any, has_avx512: bool = False
 ) -> Callable[[jax.Array, jax.Array], jax.Array] | None:
     """Returns what computes a `dot_general` faster on a CPU, or None if nothing does.
 
     Args:
         operands: The shapes and types of its two operands.
         dimension_numbers: As for `jax.lax.dot_general`.
+        has_avx512: Whether to choose for a processor with AVX-512.
     """
     (summed, other_summed), (batched, other_batched) = dimension_numbers
     start, end = len(batched), len(batched) + len(summed)
@@ -41,8 +47,11 @@ def find_faster_product(
         for x in operands
     ):
         return None
+    widths = [math.prod(x.shape[end:]) for x in operands]
+    if has_avx512 and all(width % _PAGE_VALUES for width in widths):
+        return None
     # With a single column, the product is bound by memory in either library.
-    if min(math.prod(x.shape[end:]) for x in operands) < _STRIP_WIDTH:
+    if min(widths) < _STRIP_WIDTH:
         return None
 
     def multiply(a: jax.Array, b: jax.Array) -> jax.Array:

@@ -44,6 +44,16 @@ def test_other_products_stay_as_they_are(shapes, summed, dtype):
     assert find_faster_product(operands, (summed, ((), ()))) is None
 
 
+@pytest.mark.parametrize(("width", "is_rewritten"), [(1536, False), (2048, True)])
+def test_avx512_needs_help_only_with_rows_of_whole_pages(width, is_rewritten):
+    operands, numbers = (
+        make_operands((128, 384), (128, width)),
+        (((0,), (0,)), ((), ())),
+    )
+    assert find_faster_product(operands, numbers)
+    assert bool(find_faster_product(operands, numbers, has_avx512=True)) == is_rewritten
+
+
 def test_a_product_keeps_the_algorithm_that_its_model_asks_for():
     def multiply(x, dy):
         numbers = ((0,), (0,)), ((), ())
