@@ -65,7 +65,7 @@ from diamond.runtime.system.notes import NoteFn
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}
 # These are the files at the top of a run. Any others there are the user's.
 _OWN_FILE = re.compile(
-    r"(crash|inputs|masks|presence|privacy|run|sent|site)\.json"
+    r"(crash|inputs|masks|presence|pretrained|privacy|run|sent|site)\.json"
     r"|(audit|events|journal|metrics)\.jsonl"
 )
 

@@ -21,6 +21,7 @@ from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import PIN_FILE
 from tests.helpers.buckets import (
     URL,
     fail,
@@ -398,6 +399,14 @@ def test_a_checkpoint_is_deleted_in_two_requests(memory):
         save(3)
     assert len(memory.deletions) == 2
     assert list_steps(memory) == [2, 3]
+
+
+def test_a_resumed_run_has_the_digests_of_its_base(memory):
+    with training() as save:
+        files.write_atomic(to_run_path(URL), PIN_FILE, b"{}")
+        save(1)
+    with training():
+        assert (to_run_path(URL) / PIN_FILE).read_bytes() == b"{}"
 
 
 def test_large_checksums_cost_no_more_than_the_checkpoints(memory):
