@@ -17,6 +17,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, parse_settings, read_config
+from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
 from diamond.runtime.hub.pretrained.pins import pin_or_refuse
@@ -123,9 +124,9 @@ def _iter_settings(
 def _iter_chat_settings(
     scheme: Scheme, data: Chats, root: Path
 ) -> Iterator[tuple[str, str, str]]:
-    # These modules need an extra.
-    from diamond.runtime.hub.chats import template
-    from diamond.runtime.hub.chats.dataset import read_model_files
+    with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
+        from diamond.runtime.hub.chats import template
+        from diamond.runtime.hub.chats.dataset import read_model_files
 
     base = scheme.train.pretrained
     files = read_model_files(data, root, scheme.model, base)

@@ -2,11 +2,12 @@
 
 import json
 import shutil
+import sys
 
 import pytest
 
 from diamond.dsl.load import load_text
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.stages import site as stage_site
@@ -61,6 +62,14 @@ def test_a_config_is_compared_by_its_meaning(tmp_path):
     path.write_text(json.dumps(LLAMA | {"rope_theta": 99.0}))
     with pytest.raises(SetupError, match=r"base/config\.json differs"):
         copy.check_settings(has_data=False)
+
+
+def test_a_machine_without_the_extra_for_chats_is_told_so(tmp_path, monkeypatch):
+    copy = open_copy(tmp_path)
+    monkeypatch.setitem(sys.modules, "diamond.runtime.hub.chats.dataset", None)
+    copy.check_settings(has_data=False)
+    with pytest.raises(DataError, match=r"`chats` needs .*: install it"):
+        copy.check_settings()
 
 
 def open_study(folder, monkeypatch, layout):
