@@ -65,13 +65,14 @@ def describe_weights(model: object) -> dict[str, str]:
     """Returns a checksum of a PyTorch module's weights, for processes to compare.
 
     PyTorch seeds each process at random by default, so the processes of a run may start
-    from different weights, which the comparison detects. The checksum covers the last
-    64 values of each parameter.
+    from different weights, which the comparison detects. The checksum covers all
+    values, since one host may also have loaded a damaged copy of pretrained weights.
     """
     if not isinstance(model, GraphModule):
         return {}
-    arrays = jax.tree.leaves(nnx.state(model, nnx.Param))
-    digest = zlib.crc32(b"".join(np.asarray(x).flat[-64:].tobytes() for x in arrays))
+    digest = 0
+    for array in jax.tree.leaves(nnx.state(model, nnx.Param)):
+        digest = zlib.crc32(np.asarray(array).tobytes(), digest)
     return {"the initial weights (see `torch.manual_seed`)": f"{digest:08x}"}
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from flax import nnx
 
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.roles import run_member
@@ -14,6 +15,9 @@ from diamond.runtime.assembly.pretrained import compare_pretrained
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.failures import SetupError
+from diamond.runtime.hub.front_ends import describe_weights
+from diamond.runtime.hub.graphs.graph import GraphModel, TensorSpec
+from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.pretrained import digests, pins
 from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
 from diamond.runtime.hub.pretrained.pretrained_files import ORIGIN_KEY, digest_starts
@@ -133,6 +137,17 @@ def test_a_process_needs_the_weights_of_the_first(read, scheme, tmp_path):
     damage_tensor(tmp_path / "base", HEAD)
     with pytest.raises(SetupError, match=r"model\.safetensors differs.*all hosts"):
         compare_pretrained(session, print)
+
+
+def test_processes_compare_all_values_of_a_pytorch_module():
+    model = GraphModel("Net", {"w": TensorSpec((67, 3), "parameter")}, {})
+
+    def describe(values):
+        return describe_weights(GraphModule(model, nnx.Rngs(0), {"w": values}))
+
+    values = np.arange(201, dtype="f4").reshape(67, 3)
+    assert describe(values) == describe(np.asfortranarray(values))
+    assert describe(values) != describe(np.where(values == 100, -values, values))
 
 
 @pytest.mark.slow
