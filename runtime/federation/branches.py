@@ -92,6 +92,18 @@ def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
     )
 
 
+def find_resumed_run(
+    record: Record, checkpoint: Path | None, run_dir: Path
+) -> Path | None:
+    """Returns the run from whose checkpoint training goes on, if there is one.
+
+    For a new branch from `checkpoint`, that is the origin, and otherwise `run_dir`.
+    """
+    if checkpoint and record.is_new_branch:
+        return split_checkpoint(checkpoint)[0]
+    return run_dir if record.saved else None
+
+
 def _find_origin(checkpoint: Path) -> RunDirectory:
     """Returns the run of a site's checkpoint, or raises `SetupError` if it has none."""
     origin_dir, step = split_checkpoint(checkpoint)

@@ -160,9 +160,7 @@ def _serve(
     with contextlib.ExitStack() as stack:
         run = options.run or stack.enter_context(open_run(options.run_dir, scheme.name))
         record, study = _open_record(serving, text, run, options, progress)
-        resumed = run.path if record.saved else None
-        if options.branch_from and record.is_new_branch:
-            resumed, _ = split_checkpoint(options.branch_from)
+        resumed = branches.find_resumed_run(record, options.branch_from, run.path)
         base = offer_base(scheme, options.root, run.path, resumed, progress.note)
         listen = _recall_port(options.listen, run.path, progress)
         authority = Authority.create(
