@@ -5,9 +5,10 @@ message. Each site checks it, and stores it too.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.federation.protocol import Finish
 from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.training.evaluation.evaluations import LoggedMetrics
@@ -63,4 +64,18 @@ def decode_result(value: Mapping[str, Any], run: RunDirectory) -> TrainingResult
         best_step=value["best_step"],
         best_metrics=to_floats(dict(value["evaluations"]).get(value["best_step"], {})),
         sites=tuple(map(to_floats, value.get("sites", ()))),
+    )
+
+
+def explain_missing_model(result: dict[str, Any], signals: Sequence[int]) -> Exception:
+    """Returns the error of a coordinator that has a result, but not its model."""
+    step = get_model_step(result)
+    problem = f"training has ended, but the model of step {step:,} has not arrived here"
+    if signals:
+        return RunInterruptedError(
+            f"stopped; {problem}, and the same command fetches the rest", signals[0]
+        )
+    return RunError(
+        f"{problem}: the sites that have it are away, or their policies have no room "
+        "to send it; serve again, and have them join"
     )

@@ -30,6 +30,7 @@ class Guest:
         dropped_for: Why it was dropped, after which its messages are ignored.
         warnings: The warnings about the site's data, which go out with each answer.
         offer: The site's latest public keys for the masks of the rounds.
+        is_dismissed: Whether the site has been told that it may leave.
     """
 
     connection: int
@@ -40,3 +41,4 @@ class Guest:
     dropped_for: LossReason = ""
     warnings: list[str] = field(default_factory=list)
     offer: list[str] = field(default_factory=list)
+    is_dismissed: bool = False

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Array, Message, is_count
 from diamond.runtime.actors.rounds.witnesses import take_medians
+from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
@@ -24,7 +25,7 @@ from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.results import get_model_step, make_finish
-from diamond.runtime.federation.study import Study
+from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
@@ -65,6 +66,9 @@ class Handover:
         # by connection.
         self._input_sizes: dict[int, int] = {}
         self._uploads: dict[int, tuple[Sequence[Array], bytes]] = {}  # by site
+        state = leaves.to_targets(study.island.program.abstract_state).values()
+        layouts = [(x.dtype.name, x.shape) for x in state]
+        reception.spool.reserved_bytes = count_bytes(layouts)
 
     def run(self, should_stop: Callable[[], bool], patience: float) -> None:
         """Hands out the model until every enrolled site has it.
@@ -148,10 +152,9 @@ class Handover:
         self._reception.send(guest, message)
 
     def _dismiss(self, guest: Guest) -> None:
-        """Records that a site has the model, and tells it that it may leave."""
-        self._record.served = sorted({*self._record.served, guest.site})
-        self._reception.save_record()
-        self._send(guest, protocol.Bye())
+        self._states[guest.connection] = _TOLD
+        self._asked_at[guest.connection] = time.monotonic()
+        self._reception.dismiss(guest)
 
     def _save_model(self, guest: Guest, model: Sequence[Array], text: bytes) -> None:
         """Takes a site's upload, and saves the model once enough sites have sent it."""
@@ -177,6 +180,7 @@ class Handover:
             inputs[DOUBTS] = doubts
         self._run.write_inputs(inputs)
         self._record.has_model = True
+        self._reception.save_record()
         self._dismiss(guest)
 
     def _receive(self) -> None:

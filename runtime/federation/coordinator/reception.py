@@ -27,7 +27,7 @@ from diamond.runtime.federation.expectations import (
 from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.hub import CLOSED, Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.site.farewell import digest_tokenizer
@@ -129,6 +129,11 @@ class Reception:
                 self._closed.append(connection)
                 guest = self.guests.pop(connection, Guest(connection, site))
             self._questions.withdraw(guest)
+            # A site that has missed its Bye dials again, and has to find this end
+            # there.
+            if guest.is_dismissed and content == CLOSED:
+                self.record.served = sorted({*self.record.served, site})
+                self.save_record()
             # A site that reports a failure may hang up before the hub drops it. The
             # reported failure is then a better reason than the closed connection.
             reason = guest.dropped_for or content
@@ -163,6 +168,11 @@ class Reception:
         The caller must first update `guest.owed`, since the answer may come at once.
         """
         self.hub.send(guest.connection, message)
+
+    def dismiss(self, guest: Guest) -> None:
+        """Lets a site go. It is recorded as served once it has left in order."""
+        guest.is_dismissed = True
+        self.send(guest, protocol.Bye())
 
     def drop(self, guest: Guest, reason: str) -> None:
         """Ends a connection. The user sees `reason` after the words "site N"."""

@@ -26,7 +26,7 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.devices import return_large_blocks
-from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
+from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.coordinator.changes import RestartError
@@ -48,7 +48,7 @@ from diamond.runtime.federation.record import CHANGE, Record, read_record
 from diamond.runtime.federation.results import (
     decode_result,
     encode_result,
-    get_model_step,
+    explain_missing_model,
 )
 from diamond.runtime.federation.site.farewell import read_tokenizer
 from diamond.runtime.federation.study import (
@@ -231,21 +231,9 @@ def _serve(
         handover = serving.open_handover(study, reception, run)
         handover.run(lambda: bool(signals), options.patience)
         if not record.has_model:
-            raise _explain_missing_model(get_model_step(record.result), signals)
+            raise explain_missing_model(record.result, signals)
         reception.spool.clear()
     return study, decode_result(record.result, run)
-
-
-def _explain_missing_model(step: int, signals: Sequence[int]) -> Exception:
-    problem = f"training has ended, but the model of step {step:,} has not arrived here"
-    if signals:
-        return RunInterruptedError(
-            f"stopped; {problem}, and the same command fetches the rest", signals[0]
-        )
-    return RunError(
-        f"{problem}: the sites that have it are away, or their policies have no room "
-        "to send it; serve again, and have them join"
-    )
 
 
 def _recall_port(listen: str, run_dir: Path, progress: Progress) -> str:

@@ -1,4 +1,4 @@
-"""Declares the two ways in which a connection fails, and cleans a peer's texts.
+"""Declares the ways in which a connection fails, and cleans a peer's texts.
 
 A site dials again after an `UnreachableError`, and gives up after a `RefusedError`.
 """
@@ -22,6 +22,10 @@ class ForeignServerError(UnreachableError):
 
     That may pass, as when it is the login page of a wireless network.
     """
+
+
+class TransferError(ConnectionError):
+    """A large message has failed in a way that a new connection can mend."""
 
 
 def clean_text(text: str) -> str:

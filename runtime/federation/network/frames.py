@@ -14,6 +14,7 @@ a connection breaks, only those bytes have to be sent again.
 
 import math
 import struct
+import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -54,6 +55,7 @@ class SentFrames:
         self._frames: deque[bytes] = deque()
         self.to_repeat: deque[bytes] = deque()
         self.num_bytes = self._num_confirmed = 0
+        self._transfer_end = 0  # This many frames lead up to the latest transfer's end.
         # This is about what the link carries within a timeout.
         self._recent_bytes = 0.0
 
@@ -78,10 +80,17 @@ class SentFrames:
         size = int(self._recent_bytes / FRAMES_PER_TIMEOUT)
         return min(max(size, MIN_FRAME_BYTES), MAX_FRAME_BYTES)
 
-    def add(self, frame: bytes) -> None:
+    def add(self, frame: bytes, *, is_of_transfer: bool = False) -> None:
         """Keeps a frame that is about to be sent."""
         self._frames.append(frame)
         self.num_bytes += len(frame)
+        if is_of_transfer:
+            self._transfer_end = self._num_confirmed + len(self._frames)
+
+    @property
+    def has_transfer(self) -> bool:
+        """Whether a frame of a transfer (see `transfers.py`) is not confirmed yet."""
+        return self._num_confirmed < self._transfer_end
 
     def confirm(self, num_read: int) -> bool:
         """Forgets the frames that the peer has read. Returns whether there were any."""
@@ -102,6 +111,53 @@ class SentFrames:
         """Lets time pass, unless the link is idle, which says nothing of its rate."""
         if self._frames:
             self._recent_bytes *= math.exp(-num_timeouts)
+
+
+class ReadFrames:
+    """Passes DATA frames from the thread that reads them to the one that decodes them.
+
+    Decoding pauses while the program is behind. Reading must go on meanwhile, since the
+    peer's heartbeats open the window for this end's own messages.
+
+    Attributes:
+        num_bytes: The total size of the waiting frames.
+    """
+
+    def __init__(self) -> None:
+        self._frames: deque[bytes] = deque()
+        self._changed = threading.Condition()
+        self._ending: Exception | None = None
+        self.num_bytes = 0
+
+    def add(self, frame: bytes) -> None:
+        """Queues a frame without blocking."""
+        with self._changed:
+            self._frames.append(frame)
+            self.num_bytes += len(frame)
+            self._changed.notify_all()
+
+    def wait_for_room(self) -> None:
+        """Blocks while more is queued than a peer sends if it keeps to its window."""
+        limit = WINDOW_BYTES + MAX_FRAME_BYTES
+        with self._changed:
+            self._changed.wait_for(lambda: self.num_bytes <= limit or self._ending)
+
+    def close(self, ending: Exception) -> None:
+        """Has `take` raise `ending` after the last frame."""
+        with self._changed:
+            self._ending = self._ending or ending
+            self._changed.notify_all()
+
+    def take(self) -> bytes:
+        """Waits for the oldest frame."""
+        with self._changed:
+            while not self._frames:
+                if self._ending:
+                    raise self._ending
+                self._changed.wait()
+            self.num_bytes -= len(self._frames[0])
+            self._changed.notify_all()
+            return self._frames.popleft()
 
 
 class Windows:

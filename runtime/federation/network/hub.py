@@ -25,12 +25,16 @@ from diamond.runtime.federation.network.addresses import (
     resolve_listen_address,
 )
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.errors import RefusedError, clean_text
+from diamond.runtime.federation.network.errors import (
+    RefusedError,
+    TransferError,
+    clean_text,
+)
 from diamond.runtime.federation.network.frames import Windows
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import ClosedError, Stream
-from diamond.runtime.federation.network.transfers import TransferError, Transfers
+from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.system.background import repeat_in_background
 
 # A check takes the connection, its site, and a message's header and layouts.
@@ -41,6 +45,7 @@ REVOCATION_SECONDS = 1.0  # The list of sites is read again after this time.
 # for this long.
 HANDSHAKE_SECONDS = 30
 SPARE_CALLS = 16
+CLOSED = "closed its connection"  # This is the reason if a site has left in order.
 
 
 class Event(NamedTuple):
@@ -246,8 +251,8 @@ class Hub:
         """Asks a site for a heartbeat, and ends its connection early if none comes.
 
         The connection ends early only after at least `patience` seconds of silence. The
-        usual timeout still applies, even if `patience` is longer. A site that is lost
-        in this way dials again.
+        usual timeout still applies, even if `patience` is longer, and it alone applies
+        during a transfer. A site that is lost in this way dials again.
         """
         if found := self._connections.get(connection):
             found.stream.hurry(patience)
@@ -373,7 +378,7 @@ class Hub:
             case TimeoutError():
                 return f"did not respond for {round(ending.args[0], 1):g} s", False
             case ClosedError():
-                return "closed its connection", False
+                return CLOSED, False
         return "lost its connection", False
 
     @contextlib.contextmanager

@@ -15,10 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from diamond.runtime.failures import format_reason
 from diamond.runtime.federation.network.certificates import (
     KEYS_FOLDER,
     make_keys_folder,
 )
+from diamond.runtime.federation.network.errors import TransferError
 from diamond.runtime.storage import files
 
 # A message goes to the disk only if this much stays free, for the logs and the record.
@@ -26,13 +28,20 @@ SPARE_BYTES = 64 * 2**20
 
 
 class Spool:
-    """The folder `sites/arriving` of a run directory, which only its owner can open."""
+    """The folder `sites/arriving` of a run directory, which only its owner can open.
+
+    Attributes:
+        reserved_bytes: The room that has to stay free for the model's checkpoint.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self.folder = run_dir / KEYS_FOLDER / "arriving"
         self._locks: dict[str, threading.Lock] = {}
         self._mapped = weakref.WeakValueDictionary[str, mmap.mmap]()
+        self.reserved_bytes = 0
+        self._promised: dict[str, int] = {}  # This is how much each open file may grow.
+        self._has_failed = False
 
     def iter_pieces(self, name: str, size: int) -> Iterator[bytes]:
         """Yields a file in pieces of `size` bytes, as far as it can be read."""
@@ -51,15 +60,28 @@ class Spool:
         """Opens the file for a message of `size` bytes, with what it has so far.
 
         This yields None if the disk has no room, or the file cannot be written.
+
+        Raises:
+            TransferError: If a write fails, as under a quota that the free space does
+                not show. All later messages then arrive in memory.
         """
         # The thread of a lost connection may still be writing its last piece.
         with self._locks.setdefault(name, threading.Lock()):
+            file = None
+            with contextlib.suppress(OSError):
+                file = None if self._has_failed else self._prepare(name, size)
             try:
-                file = self._prepare(name, size)
-            except OSError:
-                file = None
-            with file or contextlib.nullcontext():
-                yield file
+                with file or contextlib.nullcontext():
+                    yield file
+            except (ConnectionError, TimeoutError):  # These come from the link.
+                raise
+            except OSError as error:
+                self._has_failed = True
+                self.clear()
+                reason = f"a message cannot be stored: {format_reason(error)}"
+                raise TransferError(reason) from None
+            finally:
+                self._promised.pop(name, None)
 
     def _prepare(self, name: str, size: int) -> BinaryIO | None:
         make_keys_folder(self._run_dir)
@@ -67,7 +89,10 @@ class Spool:
         path = self.folder / name
         is_in_use = name in self._mapped and path.exists()
         reused = path.stat().st_size if path.exists() and not is_in_use else 0
-        if not self.has_room(size - reused):
+        self._promised[name] = max(size - reused, 0)
+        needed = SPARE_BYTES + self.reserved_bytes + sum(self._promised.values())
+        if needed > shutil.disk_usage(self.folder).free:
+            del self._promised[name]
             return None
         if is_in_use:
             # The arrays of an earlier message are views of this file. They must not
@@ -92,10 +117,6 @@ class Spool:
             return file.read()
         self._mapped[name] = view
         return view
-
-    def has_room(self, num_bytes: int) -> bool:
-        """Returns whether the disk can take so many more bytes."""
-        return num_bytes + SPARE_BYTES <= shutil.disk_usage(self._run_dir).free
 
     def remove(self, name: str) -> None:
         """Deletes a file. Its space is freed once no array is a view of it."""

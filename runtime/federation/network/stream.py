@@ -27,6 +27,7 @@ from diamond.runtime.federation.network.frames import (
     MAX_FRAME_BYTES,
     WINDOW_BYTES,
     Buffers,
+    ReadFrames,
     SentFrames,
     Windows,
 )
@@ -116,7 +117,7 @@ class Stream:
         self.moved_at = -math.inf
         self._threads = [
             threading.Thread(target=work, daemon=True)
-            for work in (self._read, self._watch)
+            for work in (self._read, self._decode, self._watch)
         ]
         # Only one call's thread at a time takes frames from the outbox.
         self._writing = threading.Lock()
@@ -133,9 +134,9 @@ class Stream:
         # `hurry` sets this, and the next tick clears it, so each call of `hurry`
         # applies to one tick only.
         self._patience: float | None = None
-        self._sent = SentFrames()
+        self._sent, self._backlog = SentFrames(), ReadFrames()
         self._num_read = 0  # DATA frames
-        # These are the bytes read on the present call, and the count at which the peer
+        # These are the bytes decoded during this call, and the count at which the peer
         # needs the next confirmation.
         self._carried = self._confirm_at = 0
         # The peer grants this with each beat. It is None until a call's first beat.
@@ -144,7 +145,7 @@ class Stream:
         self._call = _Call(0, iter(()), lambda: None)
         # This is how long the present silence had lasted when its call broke.
         self._broken_after = math.inf
-        self._must_repeat = self._has_said_bye = False
+        self._must_repeat = self._must_ask_last = self._has_said_bye = False
         self._frame_bytes = self._acknowledgement_bytes = 0
         self._has_ended, self._is_released = threading.Event(), threading.Event()
         self._queue(self.transfers.list_unfinished())
@@ -203,22 +204,20 @@ class Stream:
     def mark_read(self) -> None:
         """Notes that the owner has taken a message, which makes room for another."""
         with self._changed:
-            # The reading thread waits only while too much is unread. At any other time,
-            # a notification would just wake the writing thread for nothing.
+            # The decoding thread waits only while too much is unread. At any other
+            # time, a notification would just wake the writing thread for nothing.
             if not self._may_read():
                 self._changed.notify_all()
             self._unread_sizes.popleft()
 
     def begin_close(self) -> None:
-        """Queues a BYE, so the stream ends once the peer has read all that is queued.
+        """Has the stream end with a BYE, once the peer has read all that is queued.
 
         If the peer stops reading, the stream ends after the timeout.
         """
         with self._changed:
-            if not self._is_closing:
-                self._is_closing = True
-                self._outbox.append(iter([BYE]))
-                self._changed.notify_all()
+            self._is_closing = self._must_ask_last = True
+            self._changed.notify_all()
 
     def abandon_transfer(self) -> None:
         """Ends the stream at once if closing it would wait for a transfer."""
@@ -243,6 +242,7 @@ class Stream:
                 # it is removed.
                 self.ending = ending.with_traceback(None)
                 self._outbox.clear()
+                self._backlog.close(EOFError())
                 self._deliver(ending)
                 self._changed.notify_all()
                 self._has_ended.set()
@@ -304,17 +304,25 @@ class Stream:
                         self._sent.rewind()
                     if self._sent.to_repeat:
                         return self._sent.to_repeat.popleft()
+                # No call follows a BYE, so all before it has to be confirmed first.
+                if self._is_closing and not (self._outbox or self._has_said_bye):
+                    if not self._sent.num_bytes:
+                        self._has_said_bye = True
+                        return BYE
+                    if self._must_ask_last:
+                        self._must_ask, self._must_ask_last = True, False
+                        continue
                 if not self._outbox or self._sent.num_bytes >= (self._window or 0):
                     self._changed.wait(pause)
                     continue
-                frames = self._outbox[0]
+                frames, num_sent = self._outbox[0], self.transfers.num_sent
             # This may hash or read from the disk, for which no other thread should
             # wait.
             frame = next(frames, None)
             with self._changed:
                 if frame is not None:
-                    self._has_said_bye = frame == BYE
-                    self._sent.add(frame)
+                    is_last = self.transfers.num_sent > num_sent
+                    self._sent.add(frame, is_of_transfer=is_last)
                     return frame
                 if self._outbox:  # The end of the stream empties it.
                     self._outbox.popleft()
@@ -324,17 +332,29 @@ class Stream:
         window = self._windows.grant(self._peer, self._carried)
         self._confirm_at = self._carried + window // BEATS_PER_WINDOW
         self._last_beat, self._must_ask = time.monotonic(), False
-        return BEAT + BEAT_FIELDS.pack(self._num_read, timeout, window)
+        room = max(window - self._backlog.num_bytes, 0)
+        return BEAT + BEAT_FIELDS.pack(self._num_read, timeout, room)
 
-    def _read(self) -> None:
+    def _take_chunk(self) -> memoryview:
+        """Returns the next DATA frame's contents, and lets the peer send more."""
+        frame = self._backlog.take()
+        with self._changed:
+            self._carried += len(frame)
+            if self._carried >= self._confirm_at:
+                self._windows.note_busy(self._peer)
+                self._last_beat = -math.inf
+                self._changed.notify_all()
+        return memoryview(frame)[len(DATA) :]
+
+    def _decode(self) -> None:
         """Delivers messages until the stream ends."""
-        chunks, chunk, size = self._read_calls(), memoryview(b""), 0
+        chunk, size = memoryview(b""), 0
 
         def read_into(buffer: memoryview) -> None:
             nonlocal chunk, size
             size += len(buffer)
             while buffer:
-                chunk = chunk or next(chunks)
+                chunk = chunk or self._take_chunk()
                 count = min(len(buffer), len(chunk))
                 buffer[:count] = chunk[:count]
                 buffer, chunk = buffer[count:], chunk[count:]
@@ -367,14 +387,19 @@ class Stream:
         )
         return not is_full or self._is_closing or self.ending is not None
 
-    def _read_calls(self) -> Iterator[memoryview]:
-        """Yields the contents of the DATA frames of one call after the other.
+    def _read(self) -> None:
+        """Reads frames until the peer ends the stream, whose messages still count."""
+        try:
+            self._read_calls()
+        except Exception as error:
+            self._is_listening = False
+            self._backlog.close(error)
 
-        The end of the stream is always signalled by an exception.
-        """
+    def _read_calls(self) -> None:
+        """Reads one call after the other, and raises why the stream has ended."""
         while self.ending is None:
             call = self._call
-            yield from self._read_chunks(call.frames, call.number)
+            self._read_frames(call.frames, call.number)
             self._broken_after = min(self._broken_after, self._silent_seconds)
             # A peer that has read a BYE ends the call on purpose.
             if self._has_said_bye or self.ending is not None:
@@ -388,24 +413,22 @@ class Stream:
             self._call.cancel()
         raise EOFError
 
-    def _read_chunks(
-        self, frames: Iterator[bytes], number: int
-    ) -> Iterator[memoryview]:
-        """Yields the contents of one call's DATA frames, and handles its others."""
+    def _read_frames(self, frames: Iterator[bytes], number: int) -> None:
+        """Handles the frames of one call, until it breaks or is replaced."""
         rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
         while self.ending is None:
             self._is_listening = True
-            frame = next(frames, None)
+            if (frame := next(frames, None)) is None:
+                return
+            while len(frame) < MAX_FRAME_BYTES and not rate.allows():
+                time.sleep(1 / limits.MESSAGES_PER_SECOND)
             with self._changed:
                 # Once a newer call has told the peer how far this end has read, the
                 # peer repeats the frames that are left in this one.
-                if frame is None or number != self._num_calls:
+                if number != self._num_calls:
                     return
                 self._hear(frame)
-            while len(frame) < MAX_FRAME_BYTES and not rate.allows():
-                time.sleep(1 / limits.MESSAGES_PER_SECOND)
-            if frame.startswith(DATA):
-                yield memoryview(frame)[len(DATA) :]
+            self._backlog.wait_for_room()
 
     def _hear(self, frame: bytes) -> None:
         """Ends the present silence, and counts a frame or acts on it."""
@@ -417,12 +440,8 @@ class Stream:
         self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
         if frame.startswith(DATA):
             self._num_read += 1
-            self._carried += size
             self.moved_at = time.monotonic()
-            if self._carried >= self._confirm_at:
-                self._windows.note_busy(self._peer)
-                self._last_beat = -math.inf
-                self._changed.notify_all()
+            self._backlog.add(frame)
         elif frame.startswith(BEAT) and size == len(BEAT) + BEAT_FIELDS.size:
             self._hear_beat(*BEAT_FIELDS.unpack_from(frame, len(BEAT)))
         elif frame == BYE:
@@ -479,7 +498,9 @@ class Stream:
             silence, broken_after = self._silent_seconds, self._broken_after
         redial_after = REDIAL_SHARE * self._peer_timeout
         was_reset = broken_after < redial_after
-        if was_reset and not self.transfers.is_under_way:
+        if self.transfers.is_under_way or self._sent.has_transfer:
+            limit = self._timeout
+        elif was_reset:
             limit = min(limit, broken_after + RETURN_SHARE * self._timeout)
         if silence >= limit or self._stalled_seconds >= self._timeout:
             self.end(EOFError() if was_reset else TimeoutError(limit))

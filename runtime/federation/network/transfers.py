@@ -29,7 +29,7 @@ import numpy as np
 from diamond.runtime.actors import messages
 from diamond.runtime.actors.messages import Array, Layouts, Message, RawMessage
 from diamond.runtime.console.gauge import Gauge
-from diamond.runtime.failures import format_reason
+from diamond.runtime.federation.network.errors import TransferError
 from diamond.runtime.federation.network.frames import Buffers, estimate_network_bytes
 from diamond.runtime.federation.network.spool import Spool
 
@@ -50,10 +50,6 @@ ReadFn = Callable[[memoryview], object]
 CheckFn = Callable[[dict[str, Any], Layouts], None]
 
 
-class TransferError(ConnectionError):
-    """A transfer has failed in a way that a new connection can mend."""
-
-
 class Transfers:
     """Turns the messages of one stream into bytes, and bytes into messages.
 
@@ -62,6 +58,9 @@ class Transfers:
         peer: The other end, such as "site 2". It also names the file of a large message
             that was not expected.
         note: Receives lines about a long transfer's progress, on any thread.
+
+    Attributes:
+        num_sent: How many transfers have been cut to their end.
     """
 
     def __init__(
@@ -75,6 +74,7 @@ class Transfers:
         self._expected: dict[str, str] = {}  # This has the name of a file by kind.
         self._listed: dict[str, bytearray] = {}  # This has the peer's digests by kind.
         self._is_sending = self._is_receiving = False
+        self.num_sent = 0
 
     @property
     def is_under_way(self) -> bool:
@@ -141,6 +141,7 @@ class Transfers:
             yield memoryview(piece) if follows else None
             (gauge.add if follows else gauge.skip)(len(piece))
         self._is_sending = False
+        self.num_sent += 1
 
     def decode(self, read_into: ReadFn, check: CheckFn) -> RawMessage | None:
         """Reads a message as `decode_message` does. A list of digests gives None.
@@ -163,13 +164,7 @@ class Transfers:
         self._is_receiving = True
         title = f"receiving {_NOUNS.get(kind, 'a message')} from {self._peer}"
         gauge = Gauge(title, size, self._note)
-        try:
-            data = self._read_pieces(read_into, name or self._usual_name, size, gauge)
-        except TransferError:
-            raise
-        except OSError as error:
-            reason = f"a message cannot be stored: {format_reason(error)}"
-            raise TransferError(reason) from None
+        data = self._read_pieces(read_into, name or self._usual_name, size, gauge)
         if self._spool and name is None:
             self._spool.remove(self._usual_name)
         self._is_receiving = False

@@ -92,10 +92,9 @@ class StageHandover:
             while left := sorted({*range(self._study.num_sites)} - {*record.served}):
                 self._receive(left[0])
                 while self._waiting:
-                    site, (guest, _) = self._waiting.popitem()
-                    record.served = sorted({*record.served, site})
-                    reception.save_record()
-                    reception.send(guest, protocol.Bye())
+                    _, (guest, _) = self._waiting.popitem()
+                    self._asked_at[guest.connection] = time.monotonic()
+                    reception.dismiss(guest)
 
     def _save_model(self) -> None:
         """Writes the checkpoint of the final model, and how to prepare its inputs."""
@@ -123,7 +122,11 @@ class StageHandover:
         """Yields each array of the model with its name, stage by stage."""
         yield "step", np.asarray(self._step, np.int32)
         fetched = sum(_count_part(part) for model in models for part in model.parts)
-        unwritten = fetched + sum(_count_part(model.frozen) for model in models)
+        # The checkpoint matters more than the parts that a restart would need.
+        spool = self._reception.spool
+        spool.reserved_bytes = fetched + sum(
+            _count_part(model.frozen) for model in models
+        )
         gauge = Gauge("collecting the model", fetched, self._reception.note)
         for stage, model in enumerate(models):
             sites = self._study.list_suppliers(stage)
@@ -132,17 +135,14 @@ class StageHandover:
             for index, part in enumerate(model.parts):
                 copies = [self._fetch(x, index, [*part.values()]) for x in sites]
                 gauge.add(_count_part(part))
-                # The checkpoint matters more than the parts that a restart would need.
-                if not self._reception.spool.has_room(unwritten):
-                    self._reception.spool.clear()
                 for name, *replicas in zip(part, *copies, strict=True):
                     yield name, _average(replicas)
-                unwritten -= _count_part(part)
+                spool.reserved_bytes -= _count_part(part)
             if model.frozen:
                 arrays = leaves.to_arrays(self._study.init(stage))
                 yield from ((name, arrays.pop(name)) for name in model.frozen)
                 arrays.clear()
-                unwritten -= _count_part(model.frozen)
+                spool.reserved_bytes -= _count_part(model.frozen)
 
     def _fetch(self, site: int, index: int, layouts: Layouts) -> Sequence[Array]:
         """Returns one part of a stage, and asks again whenever the site reconnects."""

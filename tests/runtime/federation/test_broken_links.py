@@ -71,6 +71,22 @@ def test_a_coordinator_without_the_model_fails_and_gets_it_later(study, monkeypa
     study.assert_equal_to_simulation(study.train_again())
 
 
+def test_a_site_that_misses_its_dismissal_is_awaited(study, monkeypatch):
+    def lose_last_bye(reception, guest, message, send=Reception.send):
+        kinds.append(message.kind)
+        if message.kind == "bye" and kinds.count("bye") == 2:
+            reception.hub._latest[guest.site].end(EOFError())
+        send(reception, guest, message)
+
+    kinds = []
+    monkeypatch.setattr(join, "REDIAL_SECONDS", 0.5)
+    monkeypatch.setattr(Reception, "send", lose_last_bye)
+    sites = study.start_sites()
+    study.serve()
+    assert kinds.count("bye") == 3
+    assert [site.result(PATIENCE).steps for site in sites] == [4, 4]
+
+
 @pytest.mark.slow
 def test_a_state_crosses_each_link_once(study, monkeypatch):
     study.train()

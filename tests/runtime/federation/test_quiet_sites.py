@@ -40,7 +40,8 @@ def test_an_answer_must_be_later_than_it_has_been(earlier, patience, limit):
         yield b"Dx"
         assert count_ticks(stream, patience) == limit
 
-    assert list(stream._read_chunks(trickle(), 0)) == [b"x"]
+    stream._read_frames(trickle(), 0)
+    assert isinstance(stream.ending, TimeoutError)
 
 
 def test_a_peer_that_is_asked_beats_at_once():
@@ -49,7 +50,7 @@ def test_a_peer_that_is_asked_beats_at_once():
     next(questions), next(answers)
     ours._is_listening = True
     count_ticks(ours, math.inf, 1)
-    assert not list(theirs._read_chunks(iter([next(questions)]), 1))
+    theirs._read_frames(iter([next(questions)]), 1)
     assert studies.run_in_background(answers.__next__).result(30).startswith(BEAT)
 
 

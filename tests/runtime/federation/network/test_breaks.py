@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.breaking_link import BreakingLink
 from diamond.runtime.actors.messages import RawMessage
-from diamond.runtime.federation.network import frames, hub, site, stream
+from diamond.runtime.federation.network import frames, hub, limits, site, stream
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.stream import Stream
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
@@ -75,6 +75,32 @@ def test_a_site_that_was_dropped_during_a_break_hears_why(line):
         line.near.receive()
 
 
+def test_the_last_message_arrives_although_the_link_breaks_at_the_close(line):
+    far, may_pass = line.run.hub._latest[0], threading.Event()
+    line.link.watch = lambda _: may_pass.wait()
+    far.send(HELLO)
+    far.begin_close()
+    wait_until(lambda: not far.num_queued)
+    line.link.reset()
+    may_pass.set()
+    assert line.near.receive().kind == "hello"
+
+
+def test_a_site_with_unread_messages_still_sends_and_dials(line, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_UNREAD_MESSAGES", 1)
+    monkeypatch.setattr(frames, "FIRST_WINDOW_BYTES", 10_000)
+    line.run.hub.send(line.number, HELLO)
+    wait_until(line.near.has_message)
+    line.link.reset()
+    message = RawMessage({"kind": "a"}, [np.arange(10_000)])
+    for _ in range(2):
+        line.near.send(message)
+        assert line.run.hear().content.num_bytes == 80_000
+        line.run.hub.send(line.number, message)
+    assert line.near._stream._backlog.num_bytes < 20_000
+    assert [line.near.receive().num_bytes for _ in range(3)] == [0, 80_000, 80_000]
+
+
 def test_only_its_own_name_resumes_a_stream(line):
     line.near._name = b"another"
     line.link.reset()
@@ -86,8 +112,15 @@ def test_only_its_own_name_resumes_a_stream(line):
 @pytest.mark.parametrize(("is_transfer", "seconds"), [(False, 10), (True, 30)])
 def test_a_peer_that_does_not_return_is_lost(is_transfer, seconds):
     end = Stream(30, allow, allow)
+    written = end.write_frames()
+    end._hear(next(written))
+    if is_transfer:
+        end.transfers._listed["a"] = bytearray()
+        end.hurry(0)
+    end.send(RawMessage({"kind": "a"}, [np.zeros(3)]))
+    while not next(written).startswith(frames.DATA):
+        pass
     end._is_listening, end._broken_after = True, 0
-    end.transfers._is_receiving = is_transfer
     end._count_tick(seconds - 1)
     assert end.ending is None
     end._count_tick(1)
@@ -125,4 +158,5 @@ def test_a_message_under_way_is_no_stall_but_heartbeats_are(line, monkeypatch, w
     try:
         wait_until(lambda: not line.run.hub.is_stalled(line.number, now - 50, 30))
     finally:
+        monkeypatch.undo()
         may_end.set()

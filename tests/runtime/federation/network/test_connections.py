@@ -230,8 +230,9 @@ def test_an_idle_site_beats_as_often_as_the_hub_needs(tmp_path, monkeypatch):
         assert link.num_sent_bytes > before
 
 
-def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path):
-    message = RawMessage({"kind": "a"}, [np.zeros(100_065, np.uint8)])
+def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path, monkeypatch):
+    monkeypatch.setattr(stream, "BEATS_PER_WINDOW", 1)  # No beat comes in between.
+    message = RawMessage({"kind": "a"}, [np.zeros(150_000, np.uint8)])
     with (
         serving(tmp_path, timeout=1e6) as run,
         run.connected(run.enroll(0), 1e6) as (link, _),
@@ -240,7 +241,7 @@ def test_the_count_of_sent_bytes_follows_the_estimate(tmp_path):
         link.send(message)
         run.hear()
         assert link.num_sent_bytes - before == link.estimate_sent_bytes(message)
-    assert 1.04 < link.estimate_sent_bytes(message) / 100_065 < 1.06
+    assert 1.04 < link.estimate_sent_bytes(message) / 150_000 < 1.06
 
 
 def test_reconnecting_leaves_nothing_behind(tmp_path):

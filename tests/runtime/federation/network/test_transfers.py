@@ -125,6 +125,27 @@ def test_the_rest_arrives_in_memory_if_the_disk_is_full(tmp_path, monkeypatch):
     assert path.stat().st_size == 7 * PIECE
 
 
+def test_a_disk_that_refuses_a_write_is_not_tried_again(tmp_path, monkeypatch):
+    path, files = break_off(tmp_path), Spool(tmp_path)
+    monkeypatch.setattr(files, "_open", lambda *_: path.touch() or path.open("rb"))
+    sender, receiver = connect(files)
+    with pytest.raises(TransferError, match="cannot be stored"):
+        read(receiver, join(sender.encode(make_model())))
+    sender, receiver = connect(files)
+    assert_same(read(receiver, join(sender.encode(make_model()))), make_model())
+
+
+def test_open_transfers_and_the_checkpoint_share_the_free_space(tmp_path, monkeypatch):
+    usage = SimpleNamespace(free=spool.SPARE_BYTES + 100)
+    monkeypatch.setattr(spool.shutil, "disk_usage", lambda _: usage)
+    files = Spool(tmp_path)
+    files.reserved_bytes = 30
+    with files.open("a", 40) as first, files.open("b", 40) as second:
+        assert first and not second
+    with files.open("b", 40) as second:
+        assert second
+
+
 def test_nothing_is_read_or_written_through_a_link(tmp_path):
     path = break_off(tmp_path)
     path.symlink_to(path.rename(tmp_path / "own"))
