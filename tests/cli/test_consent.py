@@ -63,7 +63,9 @@ def test_the_log_has_a_message_before_it_leaves(tmp_path, call, monkeypatch):
     message = Piece([np.arange(9)])
     data = b"".join(encode_message(message))
     connection = SimpleNamespace(
-        num_sent_bytes=0, send=lambda _: seen.append(log.read_text())
+        num_sent_bytes=0,
+        estimate_sent_bytes=lambda _: 1,
+        send=lambda _: seen.append(log.read_text()),
     )
 
     def send():

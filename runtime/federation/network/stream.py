@@ -31,34 +31,20 @@ from diamond.runtime.federation.network.frames import (
     SentFrames,
     Windows,
 )
+from diamond.runtime.federation.network.silence import (
+    BEATS_PER_TIMEOUT,
+    REDIAL_SHARE,
+    Silence,
+)
 from diamond.runtime.federation.network.transfers import CheckFn, Transfers
 
-# After a network outage, TCP may wait as long as the outage lasted before it sends
-# again. The silence is then twice the outage, plus the time between two beats. With
-# this many beats in each span of the timeout, a connection survives an outage of a
-# third of its timeout.
-BEATS_PER_TIMEOUT = 10
 MIN_BEAT_SECONDS = 0.05
 # Each stream measures silence by counting the ticks of a timer thread. The ticks are
 # far apart to save CPU time, because the coordinator has such a thread for every site.
 TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
-# `Stream.hurry` asks a peer for an immediate beat, to notice its loss before the
-# timeout. The peer has at least `timeout / ANSWERS_PER_TIMEOUT` seconds to answer.
-ANSWERS_PER_TIMEOUT = 15
-# A peer whose frames have been late before gets more time for that answer: twice its
-# longest delay. The remembered delay decays with this half-life in seconds, so that one
-# bad moment is forgotten.
-DELAY_HALF_LIFE = 600.0
 # After a `Stream` has ended, the gRPC call that carried it stays open for up to this
 # long, so that the call's final status can tell the peer the reason.
 LAST_WORDS_SECONDS = 5.0
-# A broken call looks the same whether the link has failed or the peer was killed. So
-# that a dead peer holds nobody up for long, a new call has to come within this share of
-# the timeout. During a transfer, more is at stake, and it has the whole timeout.
-RETURN_SHARE = 1 / 3
-# A link that gets a new address breaks no call, but only falls silent. The site
-# therefore tries a new call after this share of the timeout.
-REDIAL_SHARE = 1 / 2
 # An end confirms frames this often in a window, so that its peer never has to pause.
 BEATS_PER_WINDOW = 4
 
@@ -125,12 +111,11 @@ class Stream:
         self._changed = threading.Condition()
         self._outbox: collections.deque[Iterator[bytes]] = collections.deque()
         self._unread_sizes: collections.deque[int] = collections.deque()
-        self._is_closing = self._is_listening = self._has_answer = False
+        self._is_closing = self._has_answer = False
         self._peer_timeout = timeout
-        self._silent_seconds = self._stalled_seconds = self._longest_delay = 0.0
+        self._silence = Silence()
+        self._stalled_seconds = 0.0
         self._last_beat, self._must_ask = -math.inf, False
-        # This is how long the present silence had lasted when a beat was asked for.
-        self._asked_after = math.inf
         # `hurry` sets this, and the next tick clears it, so each call of `hurry`
         # applies to one tick only.
         self._patience: float | None = None
@@ -143,8 +128,6 @@ class Stream:
         self._window: int | None = None
         self._num_calls = 0
         self._call = _Call(0, iter(()), lambda: None)
-        # This is how long the present silence had lasted when its call broke.
-        self._broken_after = math.inf
         self._must_repeat = self._must_ask_last = self._has_said_bye = False
         self._frame_bytes = self._acknowledgement_bytes = 0
         self._has_ended, self._is_released = threading.Event(), threading.Event()
@@ -158,7 +141,7 @@ class Stream:
     @property
     def is_broken(self) -> bool:
         """Whether the stream is waiting for a new call."""
-        return self._broken_after < math.inf
+        return self._silence.broken_after < math.inf
 
     @property
     def num_queued(self) -> int:
@@ -392,7 +375,7 @@ class Stream:
         try:
             self._read_calls()
         except Exception as error:
-            self._is_listening = False
+            self._silence.is_listening = False
             self._backlog.close(error)
 
     def _read_calls(self) -> None:
@@ -400,7 +383,7 @@ class Stream:
         while self.ending is None:
             call = self._call
             self._read_frames(call.frames, call.number)
-            self._broken_after = min(self._broken_after, self._silent_seconds)
+            self._silence.note_break()
             # A peer that has read a BYE ends the call on purpose.
             if self._has_said_bye or self.ending is not None:
                 break
@@ -417,7 +400,7 @@ class Stream:
         """Handles the frames of one call, until it breaks or is replaced."""
         rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
         while self.ending is None:
-            self._is_listening = True
+            self._silence.is_listening = True
             if (frame := next(frames, None)) is None:
                 return
             while len(frame) < MAX_FRAME_BYTES and not rate.allows():
@@ -432,10 +415,7 @@ class Stream:
 
     def _hear(self, frame: bytes) -> None:
         """Ends the present silence, and counts a frame or acts on it."""
-        due = min(self._asked_after, self._timeout / BEATS_PER_TIMEOUT)
-        self._longest_delay = max(self._longest_delay, self._silent_seconds - due)
-        self._silent_seconds, self._is_listening = 0.0, False
-        self._asked_after = self._broken_after = math.inf
+        self._silence.end(self._timeout)
         size = len(frame)
         self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
         if frame.startswith(DATA):
@@ -480,31 +460,23 @@ class Stream:
 
     def _count_tick(self, tick: float) -> None:
         """Adds a tick to the silence, and ends a stream that is silent too long."""
-        self._silent_seconds += tick * self._is_listening
-        self._stalled_seconds += tick * self._is_closing
-        self._longest_delay *= 0.5 ** (tick / DELAY_HALF_LIFE)
-        limit, patience, self._patience = self._timeout, self._patience, None
+        silence, timeout = self._silence, self._timeout
+        patience, self._patience = self._patience, None
         with self._changed:
+            silence.add(tick)
+            self._stalled_seconds += tick * self._is_closing
             self._sent.age(tick / self._peer_timeout)
-            if patience is not None and self._is_listening:
-                if self._asked_after == math.inf:
-                    self._asked_after, self._must_ask = self._silent_seconds, True
-                    self._changed.notify_all()
-                # On a very slow link, the answer may wait behind a DATA frame for
-                # seconds. The peer therefore gets at least twice the longest recent
-                # delay.
-                delay = max(limit / ANSWERS_PER_TIMEOUT, 2 * self._longest_delay)
-                limit = min(limit, max(patience, self._asked_after + delay))
-            silence, broken_after = self._silent_seconds, self._broken_after
-        redial_after = REDIAL_SHARE * self._peer_timeout
-        was_reset = broken_after < redial_after
-        if self.transfers.is_under_way or self._sent.has_transfer:
-            limit = self._timeout
-        elif was_reset:
-            limit = min(limit, broken_after + RETURN_SHARE * self._timeout)
-        if silence >= limit or self._stalled_seconds >= self._timeout:
-            self.end(EOFError() if was_reset else TimeoutError(limit))
-        elif (
-            self._redial and self._has_answer and redial_after <= silence < broken_after
-        ):
+            if patience is not None and silence.ask():
+                self._must_ask = True
+                self._changed.notify_all()
+            redial_after = REDIAL_SHARE * self._peer_timeout
+            # A later break comes from the site's own attempt to end the silence.
+            was_reset = silence.broken_after < redial_after
+            limit = timeout
+            if not (self.transfers.is_under_way or self._sent.has_transfer):
+                limit = silence.shorten(timeout, patience, was_reset=was_reset)
+            if silence.seconds >= limit or self._stalled_seconds >= timeout:
+                self.end(EOFError() if was_reset else TimeoutError(limit))
+            is_stale = silence.seconds >= redial_after and not self.is_broken
+        if self._redial and self._has_answer and is_stale:
             self._call.cancel()

@@ -48,7 +48,7 @@ def test_a_peer_that_is_asked_beats_at_once():
     ours, theirs = (Stream(1e6, lambda *_: None, lambda _: None) for _ in range(2))
     questions, answers = ours.write_frames(), theirs.write_frames()
     next(questions), next(answers)
-    ours._is_listening = True
+    ours._silence.is_listening = True
     count_ticks(ours, math.inf, 1)
     theirs._read_frames(iter([next(questions)]), 1)
     assert studies.run_in_background(answers.__next__).result(30).startswith(BEAT)

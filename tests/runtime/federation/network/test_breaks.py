@@ -48,7 +48,7 @@ def test_a_link_that_falls_silent_is_dialed_again_before_the_timeout(line):
         threading.current_thread() in old_threads and is_over.wait()
     )
     line.near.send(HELLO)
-    wait_until(lambda: line.near._stream._is_listening)
+    wait_until(lambda: line.near._stream._silence.is_listening)
     line.near._stream._count_tick(TIMEOUT / 2)
     assert line.run.hear()[:2] == (line.number, 0)
     assert line.near._stream.ending is None
@@ -120,7 +120,7 @@ def test_a_peer_that_does_not_return_is_lost(is_transfer, seconds):
     end.send(RawMessage({"kind": "a"}, [np.zeros(3)]))
     while not next(written).startswith(frames.DATA):
         pass
-    end._is_listening, end._broken_after = True, 0
+    end._silence.is_listening, end._silence.broken_after = True, 0
     end._count_tick(seconds - 1)
     assert end.ending is None
     end._count_tick(1)

@@ -14,7 +14,7 @@ import pytest
 
 from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
-from diamond.runtime.federation.network import frames, hub, limits, stream
+from diamond.runtime.federation.network import frames, hub, limits, silence, stream
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.site import Connection
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
@@ -139,7 +139,7 @@ def test_a_site_that_sends_no_frame_is_dropped(tmp_path):
 def test_a_site_refuses_what_its_check_refuses_and_keeps_the_reason(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(stream, "RETURN_SHARE", 0)
+    monkeypatch.setattr(silence, "RETURN_SHARE", 0)
 
     def check(header, layouts):
         raise ValueError("asked for secrets")
