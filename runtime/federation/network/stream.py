@@ -221,9 +221,7 @@ class Stream:
         """Ends the stream at once, unless it has ended. What is queued is lost."""
         with self._changed:
             if self.ending is None:
-                # A traceback would keep the arrays of a half-read message in memory, so
-                # it is removed.
-                self.ending = ending.with_traceback(None)
+                self.ending = ending
                 self._outbox.clear()
                 self._backlog.close(EOFError())
                 self._deliver(ending)
@@ -359,7 +357,8 @@ class Stream:
                     del message
                     self._changed.wait_for(self._may_read)
         except Exception as error:
-            self.end(error)
+            # A traceback would keep the arrays of a half-read message in memory.
+            self.end(error.with_traceback(None))
 
     def _may_read(self) -> bool:
         """Returns whether the owner has left few enough messages unread to go on."""
