@@ -27,7 +27,7 @@ class Gauge:
         self._pause = FIRST_NOTE_SECONDS
 
     def skip(self, num_bytes: int) -> None:
-        """Counts bytes that had arrived before, and so tell nothing about the rate."""
+        """Counts bytes that tell nothing about the rate, such as those sent before."""
         self._num_done += num_bytes
 
     def add(self, num_bytes: int) -> None:

@@ -84,7 +84,7 @@ def cache(
         total = sum(x["bytes"] for x in rows if x["state"] == "deleted" or not clear)
         click.echo(f"{format_bytes(total)} {'deleted' if clear else 'in all'}")
     else:
-        click.echo(escape_text(f"nothing found in {' or '.join(map(str, places))}"))
+        click.echo(escape_text(f"no matching entry in {' or '.join(map(str, places))}"))
     if "failed" in states:
         print_error("some entries cannot be deleted: ask their owner to clear them")
         return SetupError.exit_code

@@ -213,7 +213,7 @@ def join(
             raise
         print_note("nothing about the data was sent; to take part, join again")
         return
-    print_note(f"{format_bytes(num_bytes)} have left this site during the run")
+    print_note(f"up to {format_bytes(num_bytes)} have left this site during the run")
     print_result(name, result, {}, output_format)
 
 

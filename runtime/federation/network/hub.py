@@ -122,6 +122,7 @@ class Hub:
             limits.ENROLMENTS_PER_SECOND, num_sites + SPARE_CALLS
         )
         self._refusal_notes = limits.RateLimit(per_second=0.1, burst=10)
+        self._break_notes = limits.RateLimit(per_second=0.1, burst=10)
         # Each call occupies a thread. A site has at most two calls: its current one,
         # and its previous one, which may still be closing.
         max_calls = 2 * num_sites + SPARE_CALLS
@@ -307,6 +308,13 @@ class Hub:
                 stream = self._latest[site]
                 answers = stream.write_frames()
                 stream.attach(_read_until_break(frames), context.cancel)
+        if (
+            rpc.RESUMES_KEY in names
+            and not stream.ending
+            and self._break_notes.allows()
+        ):
+            label = self._authority.label(site)
+            self._note(f"site {label} has connected again, and goes on where it was")
         yield from answers
         if stream.ending is None:  # A newer call has taken over.
             context.set_code(grpc.StatusCode.UNAVAILABLE)

@@ -229,20 +229,6 @@ class _Line:
         self._channel.close()
 
 
-def _read_until_break(frames: Iterator[bytes], is_first: bool) -> Iterator[bytes]:
-    """Yields a call's frames, and returns if another call can take its place."""
-    has_answered = False
-    try:
-        for frame in frames:
-            has_answered = True
-            yield frame
-    except grpc.RpcError as error:
-        if error.code() not in _BROKEN or (is_first and not has_answered):
-            raise
-    if not has_answered:
-        time.sleep(RETRY_SECONDS)
-
-
 class Connection:
     """A `Link` to the coordinator. Leaving the `with` block delivers what is queued.
 
@@ -254,7 +240,8 @@ class Connection:
             begins with a verb. The user sees that text after the words "the
             coordinator".
         spool: Keeps large messages while they arrive. Without one, they take memory.
-        note: Receives the progress of long transfers, on any thread.
+        note: Receives the progress of long transfers, and the reason why a broken call
+            cannot be replaced yet, on any thread.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -270,6 +257,8 @@ class Connection:
         note: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._identity, self._timeout = identity, timeout
+        self._note = note
+        self._last_cause = ""
         self._name = secrets.token_bytes(16)
         self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
         transfers = Transfers(spool, "the coordinator", note)
@@ -301,8 +290,34 @@ class Connection:
         """Gives the stream a call that opens or resumes it, as `key` says."""
         line = _Line(self._identity, self._timeout)
         frames = line.call(rpc.STREAM, self._stream.write_frames(), (key, self._name))
-        self._stream.attach(_read_until_break(frames, key == rpc.OPENS_KEY), line.close)
+        self._stream.attach(
+            self._read_call(line, frames, key == rpc.OPENS_KEY), line.close
+        )
         return line
+
+    def _read_call(
+        self, line: _Line, frames: Iterator[bytes], is_first: bool
+    ) -> Iterator[bytes]:
+        """Yields a call's frames, and returns if another call can take its place."""
+        has_answered = False
+        try:
+            for frame in frames:
+                has_answered = True
+                self._last_cause = ""
+                yield frame
+        except grpc.RpcError as error:
+            if error.code() not in _BROKEN or (is_first and not has_answered):
+                raise
+            if not (has_answered or self._stream.ending):
+                cause = line.explain(error.code(), error.details())
+                # A proxy that rejects the login may lock the account if it is repeated.
+                if isinstance(cause, RefusedError):
+                    raise
+                if str(cause) != self._last_cause:
+                    self._last_cause = str(cause)
+                    self._note(f"{cause}; trying again")
+        if not has_answered:
+            time.sleep(RETRY_SECONDS)
 
     def __enter__(self) -> Self:
         return self

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from diamond.runtime.actors.messages import MalformedError, Message
 from diamond.runtime.federation.network import limits, traffic
+from diamond.runtime.federation.network.errors import TransferError
 from diamond.runtime.federation.network.frames import (
     BEAT,
     BEAT_FIELDS,
@@ -205,7 +206,7 @@ class Stream:
     def abandon_transfer(self) -> None:
         """Ends the stream at once if closing it would wait for a transfer."""
         if self.transfers.is_under_way:
-            self.end(EOFError())
+            self.end(TransferError("the other end was stopped"))
 
     def wait_for_answer(self) -> bool:
         """Waits for the peer's first beat. Returns False if the stream ends first."""

@@ -30,7 +30,11 @@ from diamond.runtime.actors import messages
 from diamond.runtime.actors.messages import Array, Layouts, Message, RawMessage
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.federation.network.errors import TransferError
-from diamond.runtime.federation.network.frames import Buffers, estimate_network_bytes
+from diamond.runtime.federation.network.frames import (
+    FIRST_WINDOW_BYTES,
+    Buffers,
+    estimate_network_bytes,
+)
 from diamond.runtime.federation.network.spool import Spool
 
 # A smaller message is sent again in a few seconds, which does not repay hashing each.
@@ -134,12 +138,17 @@ class Transfers:
     ) -> Iterator[memoryview | None]:
         self._is_sending = True
         gauge = Gauge(title, sum(map(len, arrays)), self._note)
+        num_sent_bytes = 0
         for piece in _cut_into_pieces(arrays):
             digest = _digest(piece)
             follows = digest != next(listed, None)
             yield memoryview(digest + bytes([follows]))
             yield memoryview(piece) if follows else None
-            (gauge.add if follows else gauge.skip)(len(piece))
+            # The first window is handed to the system at once, whatever the link's
+            # rate.
+            num_sent_bytes += follows * len(piece)
+            is_timed = follows and num_sent_bytes > FIRST_WINDOW_BYTES
+            (gauge.add if is_timed else gauge.skip)(len(piece))
         self._is_sending = False
         self.num_sent += 1
 

@@ -372,7 +372,7 @@ class ReplicaSite:
                 farewell.offer_model(link, step, study, self._models, note)
         except ConnectionError:
             if not was_fetched:
-                note("this site has the model, which the coordinator may still lack")
+                note(f"{state.run.path} has the model, but the coordinator may lack it")
             raise
         state.keep_result(result)
         return result

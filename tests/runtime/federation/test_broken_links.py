@@ -51,7 +51,7 @@ def test_a_run_ends_with_its_model_although_no_connection_lasts(study, monkeypat
     assert link.num_breaks >= 5
     assert not study.coordinator.count("rolling back")
     assert count_pieces("receiving weights") == [20, 23]
-    assert study.coordinator.count("has connected") == 3
+    assert sum(x.endswith("has connected") for x in study.coordinator.notes) == 3
     assert not list(study.folder.glob("**/arriving"))
 
 

@@ -56,6 +56,8 @@ def test_a_link_that_falls_silent_is_dialed_again_before_the_timeout(line):
 
 
 def test_a_foreign_server_in_between_costs_nothing(line, tmp_path):
+    notes = []
+    line.near._note = notes.append
     with serving(tmp_path / "other") as other:
         line.link.port = other.hub.port
         line.link.reset()
@@ -64,6 +66,8 @@ def test_a_foreign_server_in_between_costs_nothing(line, tmp_path):
         line.link.port = line.run.hub.port
         assert line.run.hear().content.kind == "hello"
         assert other.hub.receive(0) is None
+    assert sum("invitation's fingerprint" in note for note in notes) == 1
+    assert "site 0 has connected again" in line.run.notes[-1]
 
 
 def test_a_site_that_was_dropped_during_a_break_hears_why(line):
