@@ -1,11 +1,12 @@
-"""Counts the bytes that a model of 200 MB takes on a link that breaks every 10 MB.
+"""Counts the bytes that a large model takes on a link that breaks every 10 MB.
 
     python -m benchmarks.transfers [--stages] [--kills]
 
 `serve` and two `join`s train for two steps over such a link, and the coordinator then
 fetches the model. Among replicas, the site that does not send it loses its checkpoints,
-and so has to download it. With `--kills`, the sites get SIGKILL after a third of each
-transfer, and the coordinator after two thirds. The bytes are those that TCP carries.
+and so has to download it. The model has 200 MB, or 271 MB in stages. With `--kills`,
+the sites get SIGKILL after 67 MB of each transfer, and the coordinator after 133 MB.
+The bytes are those that TCP carries.
 """
 
 import argparse
