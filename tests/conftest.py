@@ -174,6 +174,8 @@ def pytest_collection_modifyitems(
         # Whole runs, which take longest, stand beside this file: were they last, one
         # worker would wait for the other.
         items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
+        # One slow case of this test resumes thousands of runs, and outlasts them all.
+        items.sort(key=lambda item: "::test_json_of_other_types[" not in item.nodeid)
 
 
 STARTED = time.monotonic()
