@@ -247,7 +247,7 @@ def compile_traced(
     options = get_compiler_options(mesh)
     # XLA's loops use half of AVX-512's width by default. At the full width `rsqrt`
     # rounds differently, so a replica would drift from one on a host with AVX2.
-    if has_all_replicas and _is_on_cpus(mesh) and is_tuned_for_avx512():
+    if has_all_replicas and is_on_cpus(mesh) and is_tuned_for_avx512():
         options = options | {"xla_cpu_prefer_vector_width": 512}
     compiled = lowered.compile(compiler_options=options)
     is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
@@ -292,7 +292,8 @@ def _are_alike(key: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
     )
 
 
-def _is_on_cpus(mesh: Mesh | AbstractMesh) -> bool:
+def is_on_cpus(mesh: Mesh | AbstractMesh) -> bool:
+    """Returns whether a mesh has real devices, and these are CPUs."""
     return isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
 
 
@@ -355,7 +356,7 @@ def _lower(
         return result
 
     rules: Any = _make_collective_rules(replace) if replace else ()
-    is_cpu = _is_on_cpus(mesh)
+    is_cpu = is_on_cpus(mesh)
     if is_cpu:
         rules += ((jax.lax.conv_general_dilated_p, lower_convolution),)
     if is_cpu and HAS_SLOW_ROW_PRODUCTS:

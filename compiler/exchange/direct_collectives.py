@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 
-from diamond.compiler.compat import compile_traced, get_manual_device_kind
+from diamond.compiler.compat import compile_traced, get_manual_device_kind, is_on_cpus
 from diamond.compiler.exchange.wire import uses_gloo
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import DIRECT_GATHER, DIRECT_SCATTER
@@ -39,8 +39,7 @@ def compile_with_direct_collectives(
 
     See `compile_traced` for `has_all_replicas`.
     """
-    is_on_cpus = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
-    if not is_on_cpus or not uses_gloo():
+    if not is_on_cpus(mesh) or not uses_gloo():
         return compile_traced(traced, mesh, has_all_replicas=has_all_replicas)
     by_names: dict[tuple[str, ...], MeshAxis] = {(axis.name,): axis for axis in axes}
 

@@ -215,7 +215,7 @@ class Hub:
     def is_stalled(self, connection: int, since: float, patience: float) -> bool:
         """Returns whether no message has made progress for `patience` seconds.
 
-        Both directions count, and so does no time before the monotonic time `since`.
+        Both directions count. The wait begins no earlier than the monotonic `since`.
         """
         found = self._connections.get(connection)
         moved_at = found.stream.moved_at if found else since
