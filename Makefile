@@ -111,13 +111,13 @@ bench: $(STAMP)
 # Needs root and several quiet hours: see docs/explanation/measurements.md.
 frontier: $(STAMP)
 	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
-	$(BIN)/python -m benchmarks.frontier tune
-	$(BIN)/python -m benchmarks.frontier plan
-	$(BIN)/python -m benchmarks.frontier paces
-	$(BIN)/python -m benchmarks.frontier repeat
-	$(BIN)/python -m benchmarks.frontier clock
-	$(BIN)/python -m benchmarks.frontier slowdown
-	$(BIN)/python -m benchmarks.frontier report
+	$(BIN)/python -m benchmarks.thin_links.frontier tune
+	$(BIN)/python -m benchmarks.thin_links.frontier plan
+	$(BIN)/python -m benchmarks.thin_links.frontier paces
+	$(BIN)/python -m benchmarks.thin_links.frontier repeat
+	$(BIN)/python -m benchmarks.thin_links.frontier clock
+	$(BIN)/python -m benchmarks.thin_links.frontier slowdown
+	$(BIN)/python -m benchmarks.thin_links.frontier report
 
 format: $(STAMP)
 	$(BIN)/ruff format

@@ -1,1 +1,1 @@
-"""Benchmarks: ratios of interleaved runs, printed by `make bench`."""
+"""The programs behind the manual's measurements, which `README.md` lists."""

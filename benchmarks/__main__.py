@@ -1,5 +1,6 @@
-"""Runs every benchmark and prints its ratios."""
+"""Times the checker, the codecs and the compiled steps, for `make bench`."""
 
+import argparse
 import os
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -9,11 +10,14 @@ import platform
 
 import jax
 
-from benchmarks import check_time, codec_speed, run_loop, step_time, wire_bytes
+from benchmarks.editor import check_time
+from benchmarks.step_time import against_jax, codec_speed, run_loop
+from benchmarks.thin_links import wire_bytes
 
 
 def main() -> None:
     """Prints hardware, versions and a line a measurement."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print(
         f"{platform.machine()}, {os.cpu_count()} cores, {jax.device_count()} devices, "
         f"Python {platform.python_version()}, jax {jax.__version__}"
@@ -61,13 +65,13 @@ def _print_codec_speed() -> None:
 
 def _print_step_time() -> None:
     print("step time of a compiled scheme over the same step by hand:")
-    for row in step_time.measure():
+    for row in against_jax.measure():
         ratio = row.ratio
         print(
             f"  {row.scheme:11} {row.way:10} {ratio.median:.3f} "
             f"({ratio.low:.3f} to {ratio.high:.3f}), "
-            f"{ratio.ours / step_time.STEPS * 1e3:.2f} ms "
-            f"against {ratio.theirs / step_time.STEPS * 1e3:.2f} ms a step",
+            f"{ratio.ours / against_jax.STEPS * 1e3:.2f} ms "
+            f"against {ratio.theirs / against_jax.STEPS * 1e3:.2f} ms a step",
             flush=True,
         )
 

@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from benchmarks.convergence import BASELINES, CASES, Case, accuracy
+from benchmarks.convergence.digits import BASELINES, CASES, Case, accuracy
 
 pytestmark = pytest.mark.slow
 MOST_LOST = 1.0

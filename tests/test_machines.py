@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network import links, names
+from benchmarks.common.network import links, names
 from tests.helpers.launching import environment, scheme_in, wait_for_step
 from tests.helpers.machines import (
     finish,

@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import diamond
-from benchmarks.federation.study import LOG, RUN, SCHEME, open_study
+from benchmarks.sites.federation.study import LOG, RUN, SCHEME, open_study
 from tests.helpers.launching import distance, environment
 from tests.helpers.machines import needs_network
 

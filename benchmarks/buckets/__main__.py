@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from benchmarks.buckets import sync
 from benchmarks.buckets.store import open_store
-from benchmarks.interleave import Ratio, summarize
+from benchmarks.common.interleave import Ratio, summarize
 from diamond.runtime.storage.bucket_paths import PIECE_BYTES
 
 BOUND, NUM_ARRAYS = 1.5, 16

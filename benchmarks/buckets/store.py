@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.network import links
+from benchmarks.common.network import links
+from benchmarks.common.paths import ROOT
 
 KEY, SECRET = "CANARYKEY0123456789", "canary-secret-0123456789"
 SERVER_PORT, PROXY_PORT = 8333, 9000
-ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True)

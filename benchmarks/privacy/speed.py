@@ -17,7 +17,7 @@ from opacus import PrivacyEngine
 from torch import nn
 
 import diamond
-from benchmarks.interleave import compared
+from benchmarks.common.interleave import compared
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.sampling import PrivateBatches

@@ -1,8 +1,8 @@
 """The time that a device computes for an exchange: its codec and its rule.
 
 A codec's cost is stated for one value, in units of the exchange of one value in `int8`
-that `Machine.coding_rate` times. `benchmarks/prediction/codecs.py` measured the ratios
-on a CPU. They are assumed to hold on accelerators too.
+that `Machine.coding_rate` times. `benchmarks/planning/prediction/codecs.py` measured
+the ratios on a CPU. They are assumed to hold on accelerators too.
 """
 
 from typing import NamedTuple

@@ -11,10 +11,10 @@ from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
 # gloo and TCP run on one thread of the host, as does the Python code that starts a
 # step. So their processor time is counted in multiples of `Machine.step_seconds`, here
 # called starts. These figures are a line through what
-# `benchmarks/prediction/host_time.py --unlimited` measured on 2, 4 and 8 hosts, and are
-# within 0.7 starts of each point. gloo's own reduce-scatter takes longer, but is used
-# only between two hosts, on links so slow that this does not matter. A link that `tc`
-# shapes takes the processor over twice as long for each byte.
+# `benchmarks/planning/prediction/host_time.py --unlimited` measured on 2, 4 and 8
+# hosts, and are within 0.7 starts of each point. gloo's own reduce-scatter takes
+# longer, but is used only between two hosts, on links so slow that this does not
+# matter. A link that `tc` shapes takes the processor over twice as long for each byte.
 _STARTS_PER_COLLECTIVE, _STARTS_PER_HOP = 0.5, 0.15
 _BYTES_PER_START = 900_000
 

@@ -8,7 +8,7 @@ that it is ready, so a hop takes 2 L. Where two hosts send to each other over on
 connection, the later one sends its data before its own announcement, which then waits
 behind that data. The two directions take turns, and T counts up to twice. That is why
 only a small all-gather is better sent to all at once than around gloo's ring.
-`benchmarks/prediction/collectives.py` times each kind.
+`benchmarks/planning/prediction/collectives.py` times each kind.
 """
 
 import math

@@ -11,7 +11,8 @@ from diamond.runtime.planning.priors_table import LEAST_EXCESS
 BITS = ("8", "6", "4", "3")
 CODECS = ("none", *(f"rotated(bits = {bits})" for bits in BITS))
 # By the bits of `rotated`, the cosine between the first stage's gradient and the exact
-# one, for SmolLM2-135M-Instruct. `benchmarks/pipeline_codecs.py gradient` measures it.
+# one, for SmolLM2-135M-Instruct. `benchmarks/fine_tuning/pipeline_codecs.py gradient`
+# measures it.
 _COSINES = {2: 0.816, 3: 0.94, 4: 0.974, 5: 0.993, 6: 0.998, 7: 0.9996, 8: 0.9999}
 # The other codecs count as `rotated` with the most bits that do no better there.
 _INT8_BITS = 5

@@ -1,4 +1,4 @@
-"""Reads the trials of `benchmarks/penalties.py`, and interpolates between them.
+"""Interpolates between the trials of `benchmarks/convergence/penalties.py`.
 
 Everything here is an *excess*: the logarithm of an exchange's steps over those of
 synchronous training. That of an exchange is a sum of three parts:

@@ -36,11 +36,6 @@ def as_warning(message: object) -> WarningNote:
     return WarningNote(f"{_PREFIX}{message}")
 
 
-def restore_note(text: str) -> str:
-    """Returns a note that was stored as text, as a warning again if it was one."""
-    return WarningNote(text) if text.startswith(_PREFIX) else text
-
-
 def pass_warnings(note: Callable[[WarningNote], None]) -> NoteFn:
     """Returns a `NoteFn` that hands only warnings to `note`."""
     return lambda text: note(text) if isinstance(text, WarningNote) else None

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from benchmarks import bottleneck
-from benchmarks.bottleneck import Trial
+from benchmarks.thin_links import bottleneck
+from benchmarks.thin_links.bottleneck import Trial
 from diamond.runtime.comparison.curves import NO_TARGET
 from diamond.runtime.comparison.journal import Journal
 

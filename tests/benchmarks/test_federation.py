@@ -1,12 +1,12 @@
-"""The figures of `benchmarks.federation faults`, on runs that are known exactly."""
+"""The figures of `benchmarks.sites.federation faults`, on exactly known runs."""
 
 from collections import Counter
 
 import pytest
 
-from benchmarks.federation import accounts
-from benchmarks.federation.accounts import CUT, KILL, Fault, Record, Sample
-from benchmarks.federation.faults import draw_faults
+from benchmarks.sites.federation import accounts
+from benchmarks.sites.federation.accounts import CUT, KILL, Fault, Record, Sample
+from benchmarks.sites.federation.faults import draw_faults
 
 
 def _meet(time, step, places=(0, 1)):

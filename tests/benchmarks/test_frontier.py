@@ -5,7 +5,7 @@ import re
 import numpy as np
 import pytest
 
-from benchmarks.frontier.contest import SCHEMES, open_contest
+from benchmarks.thin_links.frontier.contest import SCHEMES, open_contest
 
 NAMES = sorted(path.stem for path in SCHEMES.glob("*.diamond"))
 
@@ -61,7 +61,7 @@ def test_an_optimizer_that_pytorch_would_not_follow_is_refused(optimizer, messag
 @pytest.mark.slow
 def test_another_model_than_the_scheme_s_is_refused():
     pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.frontier.torch_model import Model
+    from benchmarks.thin_links.frontier.torch_model import Model
 
     for other in ("mlp=swiglu", "norm=layernorm", "positions=learned", "kv_heads=2"):
         term = open_contest("ddp", [f"model.{other}"]).model

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from benchmarks.frontier import meter, paces
-from benchmarks.frontier.contest import scheme_of
-from benchmarks.frontier.meter import Mark, read_marks, time_periods
+from benchmarks.thin_links.frontier import meter, paces
+from benchmarks.thin_links.frontier.contest import scheme_of
+from benchmarks.thin_links.frontier.meter import Mark, read_marks, time_periods
 from tests.helpers.machines import needs_network
 
 RULE = "replicas.host.consistency"

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from benchmarks.frontier.clock import Run, time_training
-from benchmarks.frontier.contenders import (
+from benchmarks.thin_links.frontier.clock import Run, time_training
+from benchmarks.thin_links.frontier.contenders import (
     BATCHES,
     BY_NAME,
     CONTENDERS,
@@ -15,11 +15,16 @@ from benchmarks.frontier.contenders import (
     TARGET,
     make_first_trial,
 )
-from benchmarks.frontier.contest import scheme_of
-from benchmarks.frontier.curves import SPACING
-from benchmarks.frontier.report import format_summary, format_tables
-from benchmarks.frontier.results import Choice, Results
-from benchmarks.frontier.tuning import find_pair, find_winner, iter_repeats, iter_tuning
+from benchmarks.thin_links.frontier.contest import scheme_of
+from benchmarks.thin_links.frontier.curves import SPACING
+from benchmarks.thin_links.frontier.report import format_summary, format_tables
+from benchmarks.thin_links.frontier.results import Choice, Results
+from benchmarks.thin_links.frontier.tuning import (
+    find_pair,
+    find_winner,
+    iter_repeats,
+    iter_tuning,
+)
 from diamond.dsl.vocabulary import Cast
 from diamond.runtime.comparison.curves import Target, count_steps_to, follow
 
@@ -153,7 +158,9 @@ def test_the_lead_is_by_the_clock_on_seeds_that_chose_nothing(results):
 )
 def test_the_clock_stops_where_the_curve_crosses(monkeypatch, num_steps, run):
     now = [7]
-    monkeypatch.setattr("benchmarks.frontier.clock.time.monotonic", lambda: now[0])
+    monkeypatch.setattr(
+        "benchmarks.thin_links.frontier.clock.time.monotonic", lambda: now[0]
+    )
 
     def judge(step):
         now[0] += 1000

@@ -6,9 +6,9 @@ import jax
 import numpy as np
 import pytest
 
-from benchmarks.frontier.contest import open_contest
-from benchmarks.frontier.torch_reading import read_recipe
-from benchmarks.frontier.torch_recipe import Rounds, Sparsity
+from benchmarks.thin_links.frontier.contest import open_contest
+from benchmarks.thin_links.frontier.torch_reading import read_recipe
+from benchmarks.thin_links.frontier.torch_recipe import Rounds, Sparsity
 
 TINY = ("model.layers=1", "model.width=32", "model.heads=2", "model.context=16")
 RULE, FORM = "replicas.host.consistency", "replicas.host.compression"
@@ -58,7 +58,7 @@ def test_a_recipe_has_the_numbers_and_batches_of_its_scheme():
 @pytest.mark.slow
 def test_a_round_is_one_message_with_places_of_12_bits(bits, value_bytes):
     torch = pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.frontier.torch_sparse import SparseMean
+    from benchmarks.thin_links.frontier.torch_sparse import SparseMean
 
     messages = []
 
@@ -81,7 +81,7 @@ def test_pytorch_trains_as_diamond_does(name):
     pytest.importorskip("torch", reason="needs torch")
     if name == "torchft":
         pytest.importorskip("torchft", reason="needs torchft")
-    from benchmarks.frontier.same_model import CASES, compare
+    from benchmarks.thin_links.frontier.same_model import CASES, compare
 
     method, overrides = CASES[name]
     with jax.enable_x64(True):
@@ -92,7 +92,7 @@ def test_pytorch_trains_as_diamond_does(name):
 @pytest.mark.slow
 def test_a_curve_falls_and_ends_with_the_run():
     pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.frontier.torch_curves import train_with_torch
+    from benchmarks.thin_links.frontier.torch_curves import train_with_torch
 
     overrides = [*TINY, "train.steps=10", "train.optimizer=adamw(lr = 0.01)"]
     losses = [j() for j in train_with_torch(overrides, "ddp", is_compiled=False)]

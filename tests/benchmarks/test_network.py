@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network import (
+from benchmarks.common.network import (
     Line,
     confine,
     delayed,
@@ -19,7 +19,7 @@ from benchmarks.network import (
     names,
     relayed,
 )
-from benchmarks.network.__main__ import main
+from benchmarks.common.network.__main__ import main
 from tests.helpers.machines import needs_network
 
 ROOT = Path(__file__).parent.parent.parent
@@ -79,7 +79,7 @@ def test_the_counters_tell_what_the_wire_carried(rate, is_relayed):
 
 @needs_network
 def test_a_host_reads_of_its_own_link_what_is_read_from_outside():
-    script = "from benchmarks.network.counters import sent; print(sent())"
+    script = "from benchmarks.common.network.counters import sent; print(sent())"
     with links.opened(hosts=2) as network:
         host = network.hosts[1]
         jobs.run_on(network, [sys.executable, "-c", SEND])
@@ -244,7 +244,7 @@ def test_where_one_fails_the_others_are_not_waited_for():
 def _sleeping() -> tuple[subprocess.Popen, str]:
     """Starts a network whose hosts sleep, and returns it with its name."""
     script = "ip netns identify $$; exec sleep 600"
-    command = ["-m", "benchmarks.network", "--", "sh", "-c", script]
+    command = ["-m", "benchmarks.common.network", "--", "sh", "-c", script]
     parent = subprocess.Popen(
         [sys.executable, *command],
         cwd=ROOT,
@@ -277,7 +277,7 @@ def test_what_a_killed_parent_leaves_is_cleaned_and_what_lives_is_not():
     dead.kill()
     dead.wait()
     assert left in names.left_over(links.spaces())
-    command = [sys.executable, "-m", "benchmarks.network", "clean"]
+    command = [sys.executable, "-m", "benchmarks.common.network", "clean"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
     assert f"removed {left}\n" in shown
     assert _remains(left) == []

@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from benchmarks.frontier.meter import Mark
-from benchmarks.prediction import __main__ as command
-from benchmarks.prediction.draws import MAX_TOTAL_RATE, MIN_RATE, draw_schemes
-from benchmarks.prediction.report import SLOWDOWNS, list_outcomes
-from benchmarks.prediction.timing import Timing, take_periods, time_scheme
+from benchmarks.planning.prediction import __main__ as command
+from benchmarks.planning.prediction.draws import MAX_TOTAL_RATE, MIN_RATE, draw_schemes
+from benchmarks.planning.prediction.report import SLOWDOWNS, list_outcomes
+from benchmarks.planning.prediction.timing import Timing, take_periods, time_scheme
+from benchmarks.thin_links.frontier.meter import Mark
 from diamond.dsl.load import load_text
 
 STEP = {"seconds": 2.0, "exposed": {"host": 1.5}, "slowed": [x + 1 for x in SLOWDOWNS]}

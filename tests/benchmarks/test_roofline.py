@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks import roofline
+from benchmarks.large_models import roofline
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from tests.helpers.compilers import run_with_compilers
 
@@ -36,7 +36,7 @@ def test_a_collective_is_hidden_behind_enough_products():
 @pytest.mark.slow
 @pytest.mark.parametrize(("case", "least"), [("block", 0.40), ("products", 0.48)])
 def test_the_8b_shape_on_packed_documents(case, least):
-    command = [sys.executable, "-m", "benchmarks.roofline", case]
+    command = [sys.executable, "-m", "benchmarks.large_models.roofline", case]
     figures = json.loads(run_with_compilers(command, "h100"))
     # No step can be faster than its products, so more would be a fault of the estimate.
     assert least <= figures["share_of_peak"] < 0.7
@@ -46,7 +46,7 @@ def test_the_8b_shape_on_packed_documents(case, least):
 
 @pytest.mark.slow
 def test_lora_on_a_mixture_of_30b_fits_and_wastes_little():
-    command = [sys.executable, "-m", "benchmarks.roofline", "mixture"]
+    command = [sys.executable, "-m", "benchmarks.large_models.roofline", "mixture"]
     figures = json.loads(run_with_compilers(command, "h100"))
     assert 1 <= figures["expert_work"] <= 1.3
     assert figures["gib"] * 2**30 < 0.75 * ACCELERATORS["h100"].memory

@@ -7,10 +7,16 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from benchmarks.frontier.contenders import FRESH_SEEDS, TARGET
-from benchmarks.stage_contest import report, trials
-from benchmarks.stage_contest.results import Results
-from benchmarks.stage_contest.trials import CONTENDERS, RATES, Run, Schedule, Trial
+from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS, TARGET
+from benchmarks.thin_links.stage_contest import report, trials
+from benchmarks.thin_links.stage_contest.results import Results
+from benchmarks.thin_links.stage_contest.trials import (
+    CONTENDERS,
+    RATES,
+    Run,
+    Schedule,
+    Trial,
+)
 from tests.helpers.machines import needs_network
 
 
@@ -55,7 +61,7 @@ def test_the_table_comes_from_equal_tuning_and_fresh_seeds(tmp_path):
 @pytest.mark.parametrize("bits", [4, 8, 16])
 def test_a_rival_s_codec_has_its_size_and_little_bias(bits):
     torch = pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.stage_contest.torch_stages import Codec
+    from benchmarks.thin_links.stage_contest.torch_stages import Codec
 
     torch.manual_seed(0)
     x, codec = 1e-7 * torch.randn(32).expand(4000, 32), Codec(bits)
@@ -71,7 +77,7 @@ def test_a_rival_s_codec_has_its_size_and_little_bias(bits):
 @pytest.mark.slow
 def test_a_subspace_stage_loses_nothing_at_its_boundary():
     torch = pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.stage_contest import curves, torch_stages
+    from benchmarks.thin_links.stage_contest import curves, torch_stages
 
     recipe = curves.read_recipe(Trial("subspace", 16))
     first, second, *_ = torch_stages.make_stages(recipe)
@@ -89,7 +95,7 @@ def test_a_subspace_stage_loses_nothing_at_its_boundary():
 @pytest.mark.parametrize("order", trials.ORDERS)
 def test_the_hosts_train_what_one_process_does(order):
     pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.stage_contest import curves, hosts, torch_stages
+    from benchmarks.thin_links.stage_contest import curves, hosts, torch_stages
 
     trial, schedule = Trial("plain", trials.WIDTH), Schedule(4, order, False)
     with hosts.start_hosts(trial, schedule, "1gbit") as (_, snapshots):

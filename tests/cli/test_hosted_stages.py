@@ -240,7 +240,7 @@ def test_the_rounds_of_replicated_stages_are_planned():
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["8B-bottleneck", "8B-rotated"])
 def test_thin_links_slow_the_8b_model_by_at_most_a_fifth(case):
-    from benchmarks.hosted_stages import report_case
+    from benchmarks.large_models.hosted_stages import report_case
 
     time = report_case(case).time.step
     assert time.compute < time.seconds <= 1.2 * time.compute
@@ -249,7 +249,7 @@ def test_thin_links_slow_the_8b_model_by_at_most_a_fifth(case):
 @pytest.mark.slow
 def test_each_stage_of_the_8b_model_compiles_within_48_gib():
     code = (
-        "from benchmarks.hosted_stages import report_case\n"
+        "from benchmarks.large_models.hosted_stages import report_case\n"
         "stages = report_case('8B-bottleneck', compiles=True).stages\n"
         "print([[x.peak_bytes, x.start, x.plan.num_parameters] for x in stages])"
     )

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import bottleneck
-from benchmarks.choices import report as choices
-from benchmarks.frontier.report import format_summary
-from benchmarks.frontier.results import Results
-from benchmarks.stage_contest import report as stage_report
-from benchmarks.stage_contest import results as stage_results
+from benchmarks.planning.choices import report as choices
+from benchmarks.thin_links import bottleneck
+from benchmarks.thin_links.frontier.report import format_summary
+from benchmarks.thin_links.frontier.results import Results
+from benchmarks.thin_links.stage_contest import report as stage_report
+from benchmarks.thin_links.stage_contest import results as stage_results
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import fill_holes, find_holes
 from diamond.dsl.load import load_text

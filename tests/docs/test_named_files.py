@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted(ROOT.glob("*.md")),
+    ROOT / "benchmarks" / "README.md",
     ROOT / "examples" / "README.md",
 ]
 TOP = "benchmarks|compiler|diamond|docs|dsl|examples|grammar|runtime|tests"

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from benchmarks.network import links
+from benchmarks.common.network import links
 from diamond.dsl.load import load_scheme
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session

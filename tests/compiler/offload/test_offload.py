@@ -274,7 +274,7 @@ def test_refusals_of_what_a_file_does_not_show() -> None:
 
 @pytest.mark.slow
 def test_the_8b_shape_needs_at_most_24_gib_of_an_a100() -> None:
-    command = [sys.executable, "-m", "benchmarks.large_memory", "8B-offload"]
+    command = [sys.executable, "-m", "benchmarks.large_models.memory", "8B-offload"]
     report = compilers.run_with_compilers(command, "a100")
     assert "8,030,261,248" in report
     _, compiled = report.split("(compiled, not run)")

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks.self_comparison import count_verdicts
+from benchmarks.searches.self_comparison import count_verdicts
 from diamond.runtime.comparison.intervals import (
     Interval,
     estimate_mean,

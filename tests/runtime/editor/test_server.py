@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from benchmarks.keystroke import SERVER, Client
+from benchmarks.editor.keystroke import SERVER, Client
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.system.extras import format_extra_command

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from benchmarks.breaking_link import BreakingLink
+from benchmarks.common.breaking_link import BreakingLink
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network import frames, transfers

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from benchmarks.penalties import iter_trials
+from benchmarks.convergence.penalties import iter_trials
 from diamond.dsl.emit import parse_term
 from diamond.dsl.load import load_text
 from diamond.runtime.planning.priors import EXACT, estimate_penalty, list_exchanges

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks.breaking_link import BreakingLink
+from benchmarks.common.breaking_link import BreakingLink
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.federation.network import frames, hub, limits, site, stream
 from diamond.runtime.federation.network.errors import RefusedError

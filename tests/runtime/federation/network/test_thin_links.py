@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from benchmarks.network import Line, opened, relayed
+from benchmarks.common.network import Line, opened, relayed
 from diamond.runtime.federation.network.authority import Authority
 from tests.helpers.launching import environment
 from tests.helpers.machines import needs_network

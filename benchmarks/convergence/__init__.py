@@ -1,0 +1,1 @@
+"""What rules, topologies and codecs cost in accuracy and in steps."""

@@ -1,0 +1,1 @@
+"""How fast tables and corpora are opened and read."""

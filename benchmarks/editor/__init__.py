@@ -1,0 +1,1 @@
+"""How fast a scheme is checked, in an editor and on the command line."""

@@ -1,0 +1,1 @@
+"""The memory and speed of models that are compiled or estimated, but never run."""

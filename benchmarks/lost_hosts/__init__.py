@@ -1,0 +1,1 @@
+"""What a launched run pays for hosts that are lost or slow."""

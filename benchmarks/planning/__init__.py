@@ -1,0 +1,1 @@
+"""How well the planner predicts step times, and how well it chooses."""

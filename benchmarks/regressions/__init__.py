@@ -1,0 +1,1 @@
+"""Regressions over sites, beside R, statsmodels and Spark."""

@@ -1,0 +1,1 @@
+"""What sweeps, populations and adaptive periods gain, and how often `compare` errs."""

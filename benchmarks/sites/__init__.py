@@ -1,0 +1,1 @@
+"""Runs that are served to sites: their links, their overhead and their data."""

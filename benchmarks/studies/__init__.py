@@ -1,1 +1,0 @@
-"""Regressions over sites, beside R and statsmodels."""

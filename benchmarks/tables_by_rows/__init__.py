@@ -1,0 +1,1 @@
+"""The step of a model whose embedding tables are sharded by rows."""

@@ -1,0 +1,1 @@
+"""Training over thin links: two contests with PyTorch, and what crosses a link."""
