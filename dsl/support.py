@@ -1,35 +1,33 @@
-"""Says which features work with which engines and commands, in one table.
+"""Says which features and options work with which engines and commands, in one table.
 
 A *runner* is an engine or a command that executes a scheme, the user's declaration of a
-run. A *need* is a feature of a valid scheme that not every runner may provide, such as
-differential privacy. A runner calls `check_support` once, and has no list of features
-of its own. docs/reference/support.md is generated from the same table.
+run. The runners are the table's columns, and `needs.py` names its rows. A runner calls
+`check_support` and `check_option_support`, and has no list of refusals of its own.
+docs/reference/support.md is generated from the same table.
 """
 
-from enum import Enum
+from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-from diamond.dsl.vocabulary import (
-    ByLoss,
-    ByRate,
-    NoCompression,
-    Pipeline,
-    Scheme,
-    Table,
-    Text,
-    Transformer,
-)
-from diamond.dsl.vocabulary.hub.imported import Imported
-from diamond.dsl.vocabulary.queries import members, roles
+from diamond.dsl.needs import Need, Option, list_needs
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.members import find_inexact_inner_axes
 from diamond.dsl.vocabulary.registry import term_name
-from diamond.dsl.vocabulary.sums import learns_by_sums
 
-RUNNERS = {
-    "compile": "`diamond.compile`",
+# These runners train in a run directory. The rows of options concern only them.
+ENGINES = {
     "mesh": "the mesh engine",
     "reference": "the reference engine",
     "actors": "`--engine actors`",
+    "server": "the parameter server of `--engine actors`",
+    "stages": "stages on hosts of their own",
     "serve": "`diamondc serve`",
+    "served_stages": "sites that are stages",
+}
+RUNNERS = {
+    "compile": "`diamond.compile`",
+    **ENGINES,
     "compare": "`diamondc compare`",
     "compare_to": "`diamondc compare --to`",
     "plan": "`diamondc plan`",
@@ -37,62 +35,55 @@ RUNNERS = {
 }
 
 
-class Need(Enum):
-    """A feature that has a row in `SUPPORT`. Its value is its name in messages."""
-
-    SUMS = "learning by sums"
-    POPULATION = "a population"
-    ENSEMBLE = "an ensemble"
-    OFFLOAD = "`offload = optimizer`"
-    STREAMED = "`offload = parameters`"
-    BY_RATE = "`adaptive = by_rate`"
-    BY_LOSS = "`adaptive = by_loss`"
-    POLICY = "a `policy`"
-    KEY = "a table with a `key`"
-    SERVER = "a parameter server"
-    NON_FINITE = "`non_finite`"
-    SPIKES = "`skip_spikes`"
-    ARCHIVE = "`archive`"
-    PRIVACY = "`privacy`"
-    MASKS = "`masked = true`"
-    STAGE_CODEC = "a pipeline's `compression`"
-    BOTTLENECK = "a `bottleneck`"
-    SOURCES = "`sources`"
-    PRODUCTS = "`remat = products`"
-    EXPERTS = "`experts`"
-    PYTORCH = "a PyTorch model"
-
-
 class Cell(NamedTuple):
     """Whether one feature works with one runner, why not, and what to do instead.
 
     The verdict "warns" means that the feature works in part, so the run goes ahead with
     a warning. The run is refused for "not yet", a feature that is not built, and for
-    "never", one that has no meaning for that runner. In `reason`, `{model}` stands for
-    the model's name.
+    "never", one that has no meaning for that runner. With "absent", the question does
+    not arise: the runner's command has no such option, or no such scheme gets that far.
+    The texts of a need may have the fields that `list_objections` fills in.
     """
 
-    verdict: Literal["works", "warns", "not yet", "never"]
+    verdict: Literal["works", "warns", "not yet", "never", "absent"]
     reason: str = ""
     advice: str = "use `diamondc run`"
 
 
 WORKS = Cell("works")
-_EVERYWHERE = {" ".join(RUNNERS): WORKS}
-_IN_ONE_PROGRAM = "compile mesh reference compare compare_to plan sweep"
+ABSENT = Cell("absent")
+_USE_MESH = "remove it, or use the mesh engine"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
-_ADAPTIVE = {
-    "compile mesh reference compare sweep": WORKS,
-    "plan": Cell("not yet", "its cost in steps is unknown", "add it after planning"),
-}
-# Within a need's row, a key lists one or more runners, separated by spaces. There is no
-# default, so each row must have a cell for every runner.
-SUPPORT = {
+_UNKNOWN_COST = Cell("not yet", "its cost in steps is unknown", "add it after planning")
+_NO_OFFLOAD = Cell("not yet", "a stage keeps its state on its devices", _USE_MESH)
+_AS_SAVED = Cell("not yet", "members resume only their own run, unchanged", _USE_MESH)
+_NO_ACTORS = Cell("never", "its processes form one program", "add --engine actors")
+_NO_MESH = Cell("never", "the members form no mesh of processes", _USE_MESH)
+_NO_SITES = Cell(
+    "not yet",
+    "any member may take any site's place, and evaluates and saves for all",
+    "use the mesh engine, or `diamondc serve`, which also outlives a lost site",
+)
+_UNPROTECTED = Cell(
+    "never",
+    "it cannot protect them, since they send each other examples and activations",
+    "remove it, or make the sites replicas",
+)
+_ONE_SOURCE = Cell(
+    "not yet",
+    "only site 0 has data",
+    "change the scheme, or use `diamondc launch --engine actors`",
+)
+# Within a row, a key lists one or more runners, separated by spaces. The feature works
+# with every runner that its row does not name.
+SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     Need.SUMS: {
-        "mesh serve sweep": WORKS,
         "compile": Cell("never", "a step is a pass over the data", "use `diamond.run`"),
         "reference": Cell("never", "it runs in NumPy already", "use the `mesh` engine"),
-        "actors": Cell("never", "every step needs every member, so none may be late"),
+        "actors server": Cell(
+            "never", "every step needs every member, so none may be late"
+        ),
+        "stages served_stages": Cell("never", "`{model}` has no blocks to divide"),
         "compare plan": Cell(
             "never",
             "`{model}` learns by sums, and has no ways to exchange gradients to weigh",
@@ -101,138 +92,247 @@ SUPPORT = {
         "compare_to": Cell("not yet", "`{model}` learns by sums, at an unknown speed"),
     },
     Need.POPULATION: {
-        "mesh reference compare": WORKS,
         "compile": Cell(
             "warns",
             "`Program.step` neither draws its numbers nor replaces its members",
             "train it with `diamond.run`",
         ),
-        "actors serve": _ONE_MODEL,
+        "actors server stages serve served_stages": _ONE_MODEL,
         "compare_to": Cell("not yet", "it selects by the data that would measure it"),
         "plan": Cell("not yet", "its cost in steps is unknown", "plan one member"),
         "sweep": Cell("never", "it searches `vary` itself, within one run"),
     },
-    Need.ENSEMBLE: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
-    Need.OFFLOAD: _EVERYWHERE,
+    Need.ENSEMBLE: {"actors server stages serve served_stages": _ONE_MODEL},
+    Need.OFFLOAD: {"stages served_stages": _NO_OFFLOAD},
     Need.STREAMED: {
-        _IN_ONE_PROGRAM: WORKS,
-        "actors serve": Cell("not yet", "a member computes its gradient in one turn"),
-    },
-    Need.BY_RATE: {**_ADAPTIVE, "actors serve compare_to": WORKS},
-    Need.BY_LOSS: {
-        **_ADAPTIVE,
-        "actors serve": Cell("not yet", "rounds are planned ahead", "use `by_rate`"),
-        "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
-    },
-    Need.POLICY: {
-        "compile mesh reference serve compare compare_to plan sweep": WORKS,
-        "actors": Cell(
-            "not yet",
-            "any member may take any site's place, and evaluates and saves for all",
-            "use `diamondc serve`, which also outlives a lost site",
+        "actors server serve": Cell(
+            "not yet", "a member computes its gradient in one turn"
         ),
+        "stages served_stages": _NO_OFFLOAD,
     },
+    Need.BY_RATE: {"server": ABSENT, "plan": _UNKNOWN_COST},
+    Need.BY_LOSS: {
+        "actors server stages serve served_stages": Cell(
+            "not yet", "rounds are planned ahead", "use `by_rate`"
+        ),
+        "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
+        "plan": _UNKNOWN_COST,
+    },
+    Need.POLICY: {"actors server stages": _NO_SITES, "served_stages": _UNPROTECTED},
     Need.KEY: {
-        "compile mesh reference actors compare compare_to plan sweep": WORKS,
-        "serve": Cell("not yet", "its parties cannot be sites"),
+        "stages": ABSENT,
+        "serve served_stages": Cell("not yet", "its parties cannot be sites"),
     },
     Need.SERVER: {
-        "compile mesh reference actors compare compare_to plan sweep": WORKS,
         "serve": Cell("not yet", "sites meet in rounds", "use `local` with a `quorum`"),
+        "stages served_stages": Cell("not yet", "stages meet in rounds", _USE_MESH),
+        "actors": ABSENT,
     },
-    Need.NON_FINITE: _EVERYWHERE,
+    Need.NON_FINITE: {},
     Need.SPIKES: {
-        _IN_ONE_PROGRAM: WORKS,
-        "actors serve": Cell(
+        "actors server stages serve served_stages": Cell(
             "not yet",
             "a member would not report its skipped steps",
             "remove it from `train`, or use `diamondc run`",
         ),
     },
     Need.ARCHIVE: {
-        "compile mesh reference actors serve compare compare_to plan": WORKS,
         "sweep": Cell("never", "it deletes most trials' checkpoints", "remove it"),
     },
     Need.PRIVACY: {
-        "mesh reference serve compare sweep": WORKS,
         "compile": Cell(
             "never", "batches must be secret samples, and counted", "use `diamond.run`"
         ),
-        "actors": Cell(
+        "actors server stages": Cell(
             "not yet",
             "any member may draw any other's rows",
             "use `diamondc serve`, or the mesh engine",
         ),
+        "served_stages": _UNPROTECTED,
         "compare_to plan": Cell(
             "not yet", "its trials would spend no budget", "use public data without it"
         ),
     },
     Need.MASKS: {
-        "compile mesh reference serve compare compare_to plan sweep": WORKS,
-        "actors": Cell(
+        "actors server stages": Cell(
             "never", "its members have no keys to mask with", "use `diamondc serve`"
         ),
+        "served_stages": _UNPROTECTED,
     },
-    Need.STAGE_CODEC: _EVERYWHERE,
-    Need.BOTTLENECK: _EVERYWHERE,
-    Need.SOURCES: _EVERYWHERE,
-    Need.PRODUCTS: _EVERYWHERE,
-    Need.EXPERTS: _EVERYWHERE,
-    Need.PYTORCH: _EVERYWHERE,
+    Need.STAGE_CODEC: {},
+    Need.BOTTLENECK: {},
+    Need.SOURCES: {},
+    Need.PRODUCTS: {},
+    Need.EXPERTS: {},
+    Need.PYTORCH: {},
+    Need.INTERLEAVED: {
+        "stages served_stages": Cell("not yet", "a host has only one chunk", _USE_MESH)
+    },
+    Need.CLIPPED_CORRECTION: {
+        "server": ABSENT,
+        "stages served_stages": Cell(
+            "not yet", "they take the gradient's norm before its correction", _USE_MESH
+        ),
+    },
+    Need.REDUNDANCY: {
+        "stages served_stages": Cell("not yet", "every replica is needed", _USE_MESH)
+    },
+    # The batches of site 0, the evaluations and the final model pass by such a mean.
+    Need.ROBUST: {
+        "server": ABSENT,
+        "served_stages": Cell(
+            "never",
+            "it cannot protect them, since all train on the data of site 0",
+            "use a plain mean, or give each site a whole pipeline with --hosts {size}",
+        ),
+    },
+    Need.PARTITION: {"served_stages": _ONE_SOURCE},
+    Need.PLUGIN_DATA: {"served_stages": _ONE_SOURCE},
+    Need.BALANCED: {"served_stages": _ONE_SOURCE},
+    Need.PHASES: {
+        "server": Cell("not yet", "it has no phases", "use a single term per clause")
+    },
+    Need.ROUNDS: {
+        "server": Cell(
+            "never", "that rule exchanges in rounds", "use it with `allreduce`"
+        )
+    },
+    Need.JOINT_CODEC: {
+        "server": Cell(
+            "not yet",
+            "it cannot decode that from a single member",
+            "use a blockwise codec, such as `int8`",
+        )
+    },
+    Need.STALE_BACKUP: {
+        "actors stages serve served_stages": ABSENT,
+        "server": Cell("never", "it never waits under that rule", "remove `backup`"),
+    },
+    # Its members have no optimizer, and only compute gradients.
+    Need.INEXACT_INNER: {
+        "server": Cell(
+            "not yet",
+            "it requires each member's exact gradient",
+            "remove the consistency, centralization and compression of {inexact}",
+        )
+    },
+    Option.CHANGE: {"actors server stages": _AS_SAVED, "serve served_stages": ABSENT},
+    Option.BRANCH: {"actors server stages": _AS_SAVED},
+    Option.PROFILE: {
+        "actors server stages": Cell("not yet", "members record no trace", _USE_MESH),
+        "serve served_stages": ABSENT,
+    },
+    Option.TENSORBOARD: {},
+    Option.RESIZE: {
+        "reference": Cell(
+            "not yet",
+            "it has a state for each replica",
+            "remove --resize and resume with the same number of replicas, or start "
+            "again in another directory with --out",
+        ),
+        "actors server stages": _NO_MESH,
+        "serve served_stages": ABSENT,
+    },
+    Option.OVERLAP: {
+        "reference": Cell("warns", "it has no effect there", _USE_MESH),
+        "actors server stages": _NO_MESH,
+        "serve served_stages": ABSENT,
+    },
+    Option.POLICY: {"actors server stages": _NO_SITES, "served_stages": _UNPROTECTED},
+    Option.DEVICES: {"actors server stages": _NO_MESH, "serve served_stages": ABSENT},
+    Option.INTERFACE: {"actors server stages": _NO_MESH, "serve served_stages": ABSENT},
+    Option.REJOIN: {
+        "actors server stages": _NO_MESH,
+        "reference serve served_stages": ABSENT,
+    },
+    Option.PRINT: {
+        "actors server stages": Cell(
+            "not yet", "the launcher starts each member", _USE_MESH
+        ),
+        "reference serve served_stages": ABSENT,
+    },
+    Option.SPARES: {"mesh": _NO_ACTORS, "reference serve served_stages": ABSENT},
+    Option.RAY: {"mesh": _NO_ACTORS, "reference serve served_stages": ABSENT},
+    Option.BUCKET: {
+        "stages": Cell(
+            "not yet",
+            "each stage saves its own part",
+            "choose a directory that all hosts share, or use the mesh engine",
+        ),
+        "serve served_stages": ABSENT,
+    },
+    Option.RAY_BUCKET: {
+        "actors server stages": Cell(
+            "not yet",
+            "Ray's nodes share the run's directory",
+            "choose a shared file system, or use the mesh engine",
+        ),
+        "mesh reference serve served_stages": ABSENT,
+    },
+    Option.ELASTIC: {
+        "stages": Cell(
+            "never", "a pipeline needs all its stages", "pass only MAX to --hosts"
+        ),
+        "reference serve served_stages": ABSENT,
+    },
+    Option.MIN_SITES: {
+        "served_stages": Cell("never", "a pipeline needs all its stages", "omit it"),
+        "mesh reference actors server stages": ABSENT,
+    },
+    Option.PROCESSES: {
+        "reference": Cell("never", "it runs in one process", "use the mesh engine"),
+        "actors server stages serve served_stages": ABSENT,
+    },
+    Option.MASKED_PROCESSES: {
+        "mesh": Cell(
+            "never",
+            "they have no keys, and would send their sums without masks",
+            "use `diamondc serve`, or simulate the sites in one process",
+        ),
+        "reference actors server stages serve served_stages": ABSENT,
+    },
+    Option.SCRIPT: {
+        "actors server stages": Cell(
+            "not yet",
+            "the members need a .diamond file",
+            "use --plugin for a custom model, loss or data",
+        ),
+        "serve served_stages": ABSENT,
+    },
 }
+_REFUSALS = {"never": "has no meaning", "not yet": "is not built yet"}
+_WARNINGS = {"warns": "works only in part"}
 
 
-def list_needs(scheme: Scheme) -> list[Need]:
-    """Returns the needs of a valid scheme."""
-    period = roles.find_adaptive_period(scheme)
-    adaptive = period and period[1].value.adaptive
-    outer = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
-    pipelines = (term for _, term in roles.iter_active_strategies(scheme, Pipeline))
-    transformer = scheme.model if isinstance(scheme.model, Transformer) else None
-    has_need = {
-        Need.SUMS: learns_by_sums(scheme.model),
-        Need.POPULATION: roles.has_population(scheme),
-        Need.ENSEMBLE: roles.has_ensemble(scheme),
-        Need.OFFLOAD: scheme.train.offload == "optimizer",
-        Need.STREAMED: scheme.train.offload == "parameters",
-        Need.BY_RATE: isinstance(adaptive, ByRate),
-        Need.BY_LOSS: isinstance(adaptive, ByLoss),
-        Need.POLICY: scheme.policy is not None,
-        Need.KEY: isinstance(scheme.data, Table) and scheme.data.key is not None,
-        Need.SERVER: any(map(members.needs_server, outer)),
-        Need.NON_FINITE: scheme.train.non_finite != "stop",
-        Need.SPIKES: scheme.train.skip_spikes is not None,
-        Need.ARCHIVE: scheme.train.archive is not None,
-        Need.PRIVACY: scheme.train.privacy is not None,
-        Need.MASKS: roles.is_masked(scheme),
-        Need.STAGE_CODEC: any(x.compression != NoCompression() for x in pipelines),
-        Need.BOTTLENECK: transformer is not None and transformer.boundary is not None,
-        Need.SOURCES: isinstance(scheme.data, Text) and bool(scheme.data.sources),
-        Need.PRODUCTS: scheme.train.remat == "products",
-        Need.EXPERTS: transformer is not None and transformer.experts is not None,
-        # A scheme does not say which library a plugin's module is written in, so a
-        # runner that cannot train one would have to refuse it once it is built.
-        Need.PYTORCH: isinstance(scheme.model, Imported),
-    }
-    return [need for need in Need if has_need[need]]
+def get_cell(row: Need | Option, runner: str) -> Cell:
+    """Returns the table's cell for a row and a runner, which is a key of `RUNNERS`."""
+    assert runner in RUNNERS, runner
+    cells = (cell for key, cell in SUPPORT[row].items() if runner in key.split())
+    return next(cells, WORKS)
 
 
-def get_cell(need: Need, runner: str) -> Cell:
-    """Returns the table's cell for a need and a runner, which is a key of `RUNNERS`."""
-    [cell] = [cell for key, cell in SUPPORT[need].items() if runner in key.split()]
-    return cell
+def choose_replica_runner(scheme: Scheme) -> str:
+    """Returns the runner of `--engine actors` if each host is a whole replica."""
+    return "server" if Need.SERVER in list_needs(scheme) else "actors"
+
+
+def choose_served_runner(scheme: Scheme, num_hosts: int | None) -> str:
+    """Returns the runner of `diamondc serve`, given the value of its `--hosts`."""
+    hosted = find_hosted_pipeline(scheme)
+    has_stages = hosted is not None and hosted.has_site_per_stage(num_hosts)
+    return "served_stages" if has_stages else "serve"
 
 
 def list_objections(scheme: Scheme, runner: str, *, warns: bool = False) -> list[str]:
     """Returns a runner's refusals of a scheme, or with `warns` its warnings."""
-    claims = {"never": "has no meaning", "not yet": "is not built yet"}
-    claims = {"warns": "works only in part"} if warns else claims
+    lines = _describe(list_needs(scheme), runner, _WARNINGS if warns else _REFUSALS)
     return [
-        f"{need.value} with {RUNNERS[runner]} {claims[cell.verdict]}: "
-        f"{cell.reason.format(model=scheme.model and term_name(scheme.model))}"
-        f"; {cell.advice}"
-        for need in list_needs(scheme)
-        if (cell := get_cell(need, runner)).verdict in claims
+        line.format(
+            model=scheme.model and term_name(scheme.model),
+            size=scheme.mesh and scheme.mesh[0].size,
+            inexact=" and ".join(f"`{x}`" for x in find_inexact_inner_axes(scheme)),
+        )
+        for line in lines
     ]
 
 
@@ -240,3 +340,23 @@ def check_support(scheme: Scheme, runner: str, error: type[Exception]) -> None:
     """Raises `error`, with a line for each need that the runner refuses."""
     if refusals := list_objections(scheme, runner):
         raise error("\n".join(refusals))
+
+
+def check_option_support(
+    options: Iterable[Option], engine: str, error: type[Exception]
+) -> None:
+    """Raises `error`, with a line for each of the options that the engine refuses."""
+    if refusals := _describe(options, engine, _REFUSALS):
+        raise error("\n".join(refusals))
+
+
+def _describe(
+    rows: Iterable[Need | Option], runner: str, claims: dict[str, str]
+) -> list[str]:
+    """Returns a message for each row whose verdict is a key of `claims`."""
+    return [
+        f"{row.value} with {RUNNERS[runner]} {claims[cell.verdict]}: {cell.reason}; "
+        f"{cell.advice}"
+        for row in rows
+        if (cell := get_cell(row, runner)).verdict in claims
+    ]

@@ -24,6 +24,7 @@ ROOMS = {
         "deprecated",
         "diagnostics",
         "vocabulary",
+        "needs",
         "support",
         "plugins",
         "syntax",

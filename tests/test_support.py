@@ -1,5 +1,6 @@
 """The table of what runs where is complete, and each of its cells is true."""
 
+import ast
 import contextlib
 import json
 import math
@@ -9,6 +10,7 @@ import sys
 import threading
 from dataclasses import fields
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -16,11 +18,18 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.dsl.support import RUNNERS, SUPPORT, Need, get_cell, list_needs
+from diamond.dsl.needs import Need, Option, list_needs
+from diamond.dsl.support import ABSENT, ENGINES, RUNNERS, SUPPORT, get_cell
 from diamond.dsl.vocabulary import FAMILIES, Local, Replicas, Scheme, Train
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.cli.plugin import import_plugins
+from diamond.runtime.failures import Failure
+from diamond.runtime.federation.coordinator.serving import choose_serving
+from diamond.runtime.federation.study import check_site_scheme
+from diamond.runtime.policy.enforcement import check_enforceable
+from diamond.runtime.training.options import check_options
 from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.schemes import write_corpus
 from tests.helpers.studies import Consortium, _locked, write_table
@@ -31,6 +40,7 @@ SPLIT = TABLE.replace("site0", "site{site}") + "; partition = files"
 SITES = "mesh { site = 2 }\nreplicas over site { compression = none; %s }"
 OVER = "mesh { site = 2 }\nparallelism { %s over site }"
 WEB = 'files = "corpus/web.jsonl"'
+SPLIT_TEXT = 'files = "site{site}.jsonl"; partition = files'
 MIXTURE = """sources = [
   source(name = web, files = "corpus/web.jsonl", weight = 3),
   source(name = code, files = "corpus/code.jsonl")
@@ -66,7 +76,7 @@ def write_classifier(model):
     return write_scheme(model=model).replace(f"table {{ {TABLE};", "digits {")
 
 
-# A scheme with each need and no other. A new row of the table fails without one.
+# A scheme with each need. A new row of the table fails without one.
 SCHEMES = {
     Need.SUMS: f"""
         model logistic {{ l2 = 1 }}
@@ -109,6 +119,71 @@ SCHEMES = {
     Need.EXPERTS: write_transformer("experts = 4"),
     Need.PYTORCH: write_classifier('imported { folder = "base" }'),
 }
+INNER = SITES.replace("2", "2; chip = 2") % "" + "\nreplicas over chip { %s }"
+# These are common settings that only stages or the server refuse. The tests of each
+# setting train it, so only the refusals are tried here.
+COMMON = {
+    Need.INTERLEAVED: write_transformer(
+        layout=OVER % "pipeline(schedule = interleaved, microbatches = 2, chunks = 2)"
+    ).replace("layers = 2", "layers = 4"),
+    Need.CLIPPED_CORRECTION: write_scheme(
+        SITES % "consistency = local(every = 2, correction = proximal)",
+        train="clip = 1",
+    ),
+    Need.REDUNDANCY: write_scheme(
+        SITES % "consistency = local(every = 2); redundancy = quorum(members = 1)"
+    ),
+    Need.ROBUST: write_scheme(
+        SITES.replace("2", "4") % "centralization = allreduce(reduce = median)"
+    ),
+    Need.PARTITION: write_transformer(data=SPLIT_TEXT),
+    Need.PLUGIN_DATA: re.sub("data text .*", "data noise { }", write_transformer()),
+    Need.BALANCED: write_classifier("blocks { }").replace(
+        "steps = 2;", "steps = 2; loss = cross_entropy(weights = balanced)"
+    ),
+    Need.PHASES: write_scheme().replace("= none", "= none for 1 steps, then int8"),
+    Need.ROUNDS: write_scheme(SITES % "consistency = pipelined"),
+    Need.JOINT_CODEC: write_scheme().replace("= none", "= powersgd"),
+    Need.STALE_BACKUP: write_scheme(
+        SITES
+        % "consistency = asynchronous; centralization = parameter_server(backup = 1)"
+    ),
+    Need.INEXACT_INNER: write_scheme(INNER % "compression = int8"),
+}
+SCHEMES |= COMMON
+# The schemes of these needs cannot also have a server, or stages on hosts.
+UNREACHABLE = {
+    "server": "SUMS POPULATION ENSEMBLE STREAMED BY_LOSS STAGE_CODEC",
+    "stages": "SUMS POPULATION ENSEMBLE STREAMED KEY PRIVACY",
+}
+# How each option is written, if its name is not all of that.
+ARGUMENTS = {
+    Option.BRANCH: "--branch-from other/checkpoints/step-00000001",
+    Option.POLICY: "--policy policy.diamond",
+    Option.DEVICES: "--devices 2",
+    Option.INTERFACE: "--interface lo",
+    Option.REJOIN: "--rejoin 9 --hosts 1:{hosts}",
+    Option.PRINT: "--print slurm",
+    Option.SPARES: "--spares 0",
+    Option.RAY: "--ray 127.0.0.1:1",
+    Option.BUCKET: "--out s3://bucket/run",
+    Option.RAY_BUCKET: "--ray 127.0.0.1:1 --out s3://bucket/run",
+    Option.ELASTIC: "--hosts 1:{hosts}",
+}
+# These modules raise errors that name an engine, and yet are no cells of the table.
+OTHER_REFUSALS = {
+    # These depend on what tracing finds in the user's model.
+    "compiler/islands/stages/cut.py": 1,
+    "compiler/islands/step_halves.py": 1,
+    "runtime/tasks/user_code/user_metrics.py": 1,
+    # These depend on what a stored run contains.
+    "runtime/inference/trained_run.py": 1,
+    "runtime/training/engine.py": 1,
+    # This one says that a scheme has nothing to search.
+    "runtime/sweeps/search.py": 1,
+    # This one repeats the cell of `Option.MIN_SITES`.
+    "runtime/federation/coordinator/serving.py": 1,
+}
 PLUGIN = """
 import diamond
 from torch import nn
@@ -124,8 +199,11 @@ COMMANDS = {
     "mesh": ("run a.diamond --out run", 2),
     "reference": ("run a.diamond --out run --engine reference", 2),
     "actors": ("launch a.diamond --out run --engine actors --hosts 2", 2),
+    "server": ("launch a.diamond --out run --engine actors --hosts 2", 2),
+    "stages": ("launch a.diamond --out run --engine actors", 2),
     # Should it not refuse, it fails on this directory before it waits for sites.
     "serve": ("serve a.diamond --out a.diamond/run --listen 127.0.0.1:8443", 1),
+    "served_stages": ("serve a.diamond --out a.diamond/run --listen 127.0.0.1:8443", 1),
     "compare": ("compare a.diamond", 1),
     "compare_to": ("compare a.diamond --to loss=0 --seeds 1", 1),
     "plan": ("plan a.diamond", 1),
@@ -150,13 +228,64 @@ WEIGHED = {
 }
 
 
-def list_cells(*verdicts):
+def is_reachable(row, runner):
+    return (
+        isinstance(row, Option)
+        or row.name not in UNREACHABLE.get(runner.removeprefix("served_"), "").split()
+    )
+
+
+def list_cells(rows, *verdicts):
     return [
-        pytest.param(need, runner, id=f"{need.name.lower()}-{runner}")
-        for need in Need
+        pytest.param(row, runner, id=f"{row.name.lower()}-{runner}")
+        for row in rows
         for runner in RUNNERS
-        if get_cell(need, runner).verdict in verdicts
+        if get_cell(row, runner).verdict in verdicts and is_reachable(row, runner)
     ]
+
+
+def adapt(text, runner):
+    """Adds the server or the pipeline by which a scheme comes to the runner."""
+    if runner == "server" and "parameter_server" not in text:
+        clause = (
+            "centralization = parameter_server"
+            if "consistency" in text
+            else "consistency = asynchronous"
+        )
+        return text.replace("over site {", f"over site {{ {clause};")
+    if runner.endswith("stages") and "pipeline(" not in text:
+        text = re.sub(r"mesh { site = \d", r"\g<0>; stage = 2", text)
+        if "model mlp" in text:  # It has no blocks, so a transformer takes its place.
+            data = SPLIT_TEXT if "policy" in text else WEB
+            model_and_data = write_transformer(data=data).partition("train {")[0]
+            text = model_and_data + text[text.index("train {") :]
+        text += "" if "parallelism" in text else "parallelism { }"
+        return text.replace(
+            "parallelism {", "parallelism { pipeline(microbatches = 2) over stage;"
+        )
+    return text
+
+
+def count_hosts(runner):
+    if not runner.endswith("stages"):
+        return 2
+    return find_hosted_pipeline(load_text(FILE.read_text())[0]).num_hosts
+
+
+def write_command(runner):
+    hosts = f" --hosts {count_hosts(runner)}" * runner.endswith("stages")
+    return COMMANDS[runner][0] + hosts
+
+
+@pytest.fixture(autouse=True)
+def plugins(own_words):
+    @diamond.model
+    def blocks(*, rngs):
+        raise AssertionError("a refusal builds no model")
+
+    @diamond.data
+    def noise(batch: int = 8):
+        raise AssertionError("a refusal opens no data")
 
 
 @pytest.fixture
@@ -174,9 +303,27 @@ def call(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("need", Need)
-def test_a_need_has_a_scheme_and_one_cell_for_each_runner(need):
-    assert sorted(" ".join(SUPPORT[need]).split()) == sorted(RUNNERS)
-    assert list_needs(load_text(SCHEMES[need])[0]) == [need]
+def test_a_need_has_a_scheme(need):
+    needs = set(list_needs(load_text(SCHEMES[need])[0]))
+    assert need in needs and (need in COMMON or needs - COMMON.keys() == {need})
+
+
+@pytest.mark.parametrize("row", [*Need, *Option])
+def test_a_row_names_a_runner_at_most_once(row):
+    named = " ".join(SUPPORT[row]).split()
+    assert len(set(named)) == len(named)
+    assert set(named) <= set(RUNNERS if isinstance(row, Need) else ENGINES)
+
+
+@pytest.mark.parametrize("runner", UNREACHABLE)
+def test_the_schemes_that_are_not_tried_cannot_come_to_the_runner(runner):
+    for name in UNREACHABLE[runner].split():
+        with contextlib.suppress(diamond.SchemeError):
+            scheme, _ = load_text(adapt(SCHEMES[Need[name]], runner))
+            has_server = Need.SERVER in list_needs(scheme)
+            assert not (
+                has_server if runner == "server" else find_hosted_pipeline(scheme)
+            )
 
 
 def test_a_plain_scheme_needs_nothing():
@@ -189,22 +336,119 @@ def test_a_new_feature_is_weighed_against_the_runners(owner):
     assert {part.name for part in parts} == set(WEIGHED[owner].split())
 
 
-@pytest.mark.parametrize(("need", "runner"), list_cells("never", "not yet"))
+@pytest.mark.parametrize(("need", "runner"), list_cells(Need, "never", "not yet"))
 def test_a_refusal_reaches_the_user(call, need, runner):
-    FILE.write_text(SCHEMES[need])
+    FILE.write_text(adapt(SCHEMES[need], runner))
     if runner == "compile":
         with pytest.raises(ValueError) as error:
             diamond.compile(diamond.load(FILE))
         message = str(error.value)
     else:
-        command, expected_code = COMMANDS[runner]
-        code, out, message = call(command)
-        assert (code, out) == (expected_code, "")
-    cell = get_cell(need, runner)
-    assert f"{need.value} with {RUNNERS[runner]}" in message
-    assert cell.reason.format(model="logistic") in message and cell.advice in message
-    assert ("is not built yet" in message) == (cell.verdict == "not yet")
+        code, out, message = call(write_command(runner))
+        assert (code, out) == (COMMANDS[runner][1], "")
+    assert_refusal(message, need, runner)
+
+
+def assert_refusal(message, row, runner):
+    cell = get_cell(row, runner)
+    claim = "is not built yet" if cell.verdict == "not yet" else "has no meaning"
+    line = f"{row.value} with {RUNNERS[runner]} {claim}: {cell.reason}; {cell.advice}"
+    assert line.format(model="logistic", size=4, inexact="`chip`") in message
     assert not Path("run").exists() and not Path("runs").exists()
+
+
+@pytest.mark.parametrize(("option", "runner"), list_cells(Option, "never", "not yet"))
+def test_the_refusal_of_an_option_reaches_the_user(call, monkeypatch, option, runner):
+    # Should it not refuse, it fails here before it contacts a bucket or a cluster.
+    monkeypatch.delattr("diamond.runtime.cli.launch_actors.open_root")
+    FILE.write_text(adapt(write_transformer(), runner))
+    scheme = diamond.load(FILE)
+    command = write_command(runner)
+    if runner == "mesh":
+        command = "launch a.diamond --out run --hosts 2"
+    if option is Option.SCRIPT:
+        # A script has no scheme that could ask for a server or for stages.
+        code, _, message = call(command.replace("a.diamond", "a.py"))
+        assert code == 2
+        return assert_refusal(message, option, "actors")
+    if option is Option.MIN_SITES:
+        with pytest.raises(Failure, match=get_cell(option, runner).reason):
+            choose_serving(scheme, 4).choose_min_sites(3)
+        return None
+    # These are reached only once a process has met the others.
+    late_checks = {
+        (Option.MASKED_PROCESSES, "mesh"): lambda: check_enforceable(
+            load_text(SCHEMES[Need.MASKS])[0],
+            None,
+            SimpleNamespace(num_processes=2),
+            [],
+        ),
+        (Option.PROCESSES, "reference"): lambda: check_options(scheme, runner, None, 2),
+        (Option.POLICY, "served_stages"): lambda: check_site_scheme(
+            scheme, 4, has_policy=True
+        ),
+    }
+    if check := late_checks.get((option, runner)):
+        with pytest.raises(Failure) as error:
+            check()
+        return assert_refusal(str(error.value), option, runner)
+    if option is Option.POLICY:
+        FILE.write_text(adapt(write_transformer(data=SPLIT_TEXT), runner))
+        Path("policy.diamond").write_text("policy { every = 1 }")
+    words = ARGUMENTS.get(option, option.value.strip("`"))
+    code, out, message = call(f"{command} {words.format(hosts=count_hosts(runner))}")
+    assert (code, out) == (2, ""), message
+    return assert_refusal(message, option, runner)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_flag_is_absent_exactly_if_no_command_of_the_engine_has_it(engine):
+    name = COMMANDS[engine][0].split()[0]
+    names = {"serve": ["serve", "join"]}.get(name, [name])
+    names += ["launch"] * (engine == "mesh")
+    flags = {
+        x.opts[0] for name in names for x in diamondc.get_command(None, name).params
+    }
+    for option in Option:
+        if flag := re.fullmatch(r"`(--[\w-]+)`", option.value):
+            assert (get_cell(option, engine) == ABSENT) != (flag[1] in flags), option
+
+
+def count_refusals(source, is_engine):
+    """Counts the statements whose text sends the user to another engine.
+
+    In the code of an engine or a command, so do those that call something unbuilt.
+    """
+    words = (
+        r"\b(needs|use|or|only \w+ with) "
+        r"(the \S+ engine|`?--engine|`diamondc (run|launch|serve))"
+        r"|engine( actors)?`? (cannot|does not)|another engine"
+        r"|hosts of their own|sites that are stages|needs all its stages"
+    )
+    words += r"|not built|not yet|not support|unsupported" * is_engine
+    # Parsing every file would take seconds, so this first joins and searches its lines.
+    if not re.search(words, re.sub(r'"\n *f?"', "", source)):
+        return 0
+    statements = ast.Raise, ast.Assign, ast.AugAssign, ast.Return, ast.Expr
+    return sum(
+        bool(re.search(words, ast.unparse(node)))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, statements)
+        and not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant))
+    )
+
+
+def test_no_refusal_by_an_engine_is_written_outside_the_table():
+    root = Path(__file__).parents[1]
+    engines = "runtime/actors/", "runtime/federation/", "runtime/cli/"
+    excess = {}
+    for folder in ("dsl", "compiler", "runtime"):
+        for path in set((root / folder).rglob("*.py")) - {root / "dsl/support.py"}:
+            name = path.relative_to(root).as_posix()
+            count = count_refusals(path.read_text(), name.startswith(engines))
+            if count > OTHER_REFUSALS.get(name, 0):
+                excess[name] = count
+    assert not excess, f"give these refusals a row in dsl/support.py: {excess}"
 
 
 def test_compile_refuses_sums_from_python():
@@ -235,7 +479,7 @@ def assert_status(call, run_dir, step):
 
 
 def try_engine(call, runner, steps=2):
-    command, _ = COMMANDS[runner]
+    command = write_command(runner)
     ask(call, command)
     assert_status(call, "run", steps)
     _, notes = ask(call, f"{command} --set train.steps={steps + 2}")
@@ -243,13 +487,14 @@ def try_engine(call, runner, steps=2):
     assert_status(call, "run", steps + 2)
 
 
-def try_serve(call, monkeypatch):
+def try_serve(call, monkeypatch, runner):
+    hosts = count_hosts(runner)
     Path("study").mkdir()
-    study = Consortium(Path("study").resolve(), FILE.read_text(), monkeypatch)
+    study = Consortium(Path("study").resolve(), FILE.read_text(), monkeypatch, hosts)
     shutil.copytree("base", study.folder / "base")
     for site in range(2):
         shutil.copytree("corpus", study.site_dir(site).parent / "corpus")
-    assert study.train().steps == 2
+    assert study.train(num_hosts=hosts).steps == 2
     study.text = study.text.replace("steps = 2", "steps = 4")
     assert study.train_again().steps == 4
     assert study.sites[0].count("resuming from step 2") == 1
@@ -315,7 +560,10 @@ def try_runner(call, monkeypatch, need, runner):
         "mesh": lambda: try_engine(call, runner),
         "reference": lambda: try_engine(call, runner),
         "actors": lambda: try_engine(call, runner),
-        "serve": lambda: try_serve(call, monkeypatch),
+        "server": lambda: try_engine(call, runner),
+        "stages": lambda: try_engine(call, runner),
+        "serve": lambda: try_serve(call, monkeypatch, runner),
+        "served_stages": lambda: try_serve(call, monkeypatch, runner),
         "compare": lambda: try_compare(call),
         "compare_to": lambda: try_compare_to(call),
         "plan": lambda: try_plan(call),
@@ -324,14 +572,18 @@ def try_runner(call, monkeypatch, need, runner):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("need", "runner"), list_cells("works", "warns"))
+@pytest.mark.parametrize(
+    ("need", "runner"),
+    list_cells([x for x in Need if x not in COMMON], "works", "warns"),
+)
 def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, runner):
-    FILE.write_text(SCHEMES[need])
+    FILE.write_text(adapt(SCHEMES[need], runner))
     try_runner(call, monkeypatch, need, runner)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("runner", RUNNERS)
+# This module has no blocks that stages could divide.
+@pytest.mark.parametrize("runner", [x for x in RUNNERS if not x.endswith("stages")])
 def test_a_pytorch_module_has_the_row_of_an_imported_model(call, monkeypatch, runner):
     pytest.importorskip("torch", reason="needs torch")
     from diamond.runtime.hub.graphs import tracing
@@ -340,7 +592,7 @@ def test_a_pytorch_module_has_the_row_of_an_imported_model(call, monkeypatch, ru
     monkeypatch.setattr(tracing, "trace", _locked(tracing.trace, threading.RLock()))
     monkeypatch.setattr("sys.path", [*sys.path])
     Path("net.py").write_text(PLUGIN)
-    FILE.write_text(write_classifier("net { }"))
+    FILE.write_text(adapt(write_classifier("net { }"), runner))
     if runner in ("compile", "serve"):
         import_plugins(("net.py",))
 

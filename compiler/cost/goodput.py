@@ -14,7 +14,7 @@ restart dumps, Future Generation Computer Systems, 2006.
 import math
 
 from diamond.compiler.cost.machine import ENGINES, Engine
-from diamond.dsl.support import list_objections
+from diamond.dsl.support import choose_replica_runner, list_objections
 from diamond.dsl.vocabulary import Coded, Scheme, list_phases
 from diamond.dsl.vocabulary.queries import members
 
@@ -51,10 +51,8 @@ def has_members(scheme: Scheme) -> bool:
 
 def can_run_as_actors(scheme: Scheme) -> bool:
     """Whether `--engine actors` accepts the scheme with all of its members."""
-    if not has_members(scheme) or list_objections(scheme, "actors"):
-        return False
-    has_server = members.needs_server(members.find_outer_replicas(scheme))
-    return not (has_server and any(members.find_server_problems(scheme)))
+    runner = choose_replica_runner(scheme)
+    return has_members(scheme) and not list_objections(scheme, runner)
 
 
 def count_steps_at_risk(scheme: Scheme, engine: Engine) -> int:

@@ -1,30 +1,50 @@
-"""Generates the last table of `docs/reference/support.md` from `dsl/support.py`.
+"""Generates the last tables of `docs/reference/support.md` from `dsl/support.py`.
 
-It says which features work with which engines and commands, and why the others do not.
+They say which features and options work with which engines and commands, and why the
+others do not.
 """
 
 from collections import defaultdict
 
-from diamond.dsl.support import RUNNERS, WORKS, Need, get_cell
+from diamond.dsl.support import ABSENT, ENGINES, RUNNERS, SUPPORT, WORKS, get_cell
 from docs.generate.markdown import table
 
+TITLES = {runner: name.replace("diamondc ", "") for runner, name in RUNNERS.items()} | {
+    "mesh": "mesh",
+    "reference": "reference",
+    "actors": "launched rounds",
+    "server": "launched server",
+    "stages": "launched stages",
+    "serve": "served rounds",
+    "served_stages": "served stages",
+}
+MARKS = {"works": "yes", "absent": ""}
 
-def format_table() -> str:
-    """Returns a table of all that does not work, with the reason and a way out.
 
-    Its last row lists the features that work with every engine and command.
-    """
-    names = [name.replace("diamondc ", "") for name in RUNNERS.values()]
-    rows, everywhere = [], []
-    for need in Need:
-        runners = defaultdict(list)
-        for name, runner in zip(names, RUNNERS, strict=True):
-            if (cell := get_cell(need, runner)) != WORKS:
-                runners[cell].append(name)
-        if not runners:
-            everywhere.append(need.value)
-        for (verdict, reason, advice), group in runners.items():
+def format_tables() -> str:
+    """Returns each engine's verdicts, and then the reasons and the ways out."""
+    return f"{_format_verdicts()}\n\n### Reasons and ways out\n\n{_format_reasons()}\n"
+
+
+def _format_verdicts() -> str:
+    """Returns a table with a column for each engine."""
+    rows = []
+    for row in SUPPORT:
+        verdicts = (get_cell(row, engine).verdict for engine in ENGINES)
+        rows.append((row.value, *(MARKS.get(x, x) for x in verdicts)))
+    return table(("feature or option", *(TITLES[x] for x in ENGINES)), rows)
+
+
+def _format_reasons() -> str:
+    """Returns a table of all refusals and warnings, also those of other commands."""
+    rows = []
+    for row in SUPPORT:
+        titles = defaultdict(list)
+        for runner, title in TITLES.items():
+            if (cell := get_cell(row, runner)) not in (WORKS, ABSENT):
+                titles[cell].append(title)
+        for (verdict, reason, advice), group in titles.items():
             reason = reason.replace("`{model}`", "the model")
-            rows.append((need.value, ", ".join(group), verdict, reason, advice))
-    rows.append((", ".join(everywhere), "all", "works", "", ""))
-    return table(("the scheme has", "with", "verdict", "why", "instead"), rows) + "\n"
+            advice = advice.format(size="N", inexact="that axis")
+            rows.append((row.value, ", ".join(group), verdict, reason, advice))
+    return table(("feature or option", "with", "verdict", "why", "instead"), rows)

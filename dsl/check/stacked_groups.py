@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.groups import check_stack
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.experts import find_experts
@@ -58,7 +59,7 @@ def check_stacked_groups(
 def _allow_for_hosts(scheme: Scheme, finding: Finding) -> Finding:
     """Turns the error into a warning if the stages can run on hosts of their own."""
     hosted = find_hosted_pipeline(scheme)
-    if hosted is None or hosted.list_unbuilt():
+    if hosted is None or list_objections(scheme, "stages"):
         return finding
     return replace(
         finding,

@@ -1,13 +1,13 @@
 """Rejects schemes that `diamondc launch --engine actors` cannot run.
 
 That engine runs each member (model replica along the outermost mesh axis) in a separate
-process, and supports a subset of the valid schemes (training configurations). If
-members exchange in rounds, the scheme must stay valid as members drop out. If they
-push to a parameter server, each gradient must be decodable by itself. The launcher
-checks this before it starts any process.
+process. `dsl/support.py` says which features of a scheme (training configuration) it
+supports. Beyond that, the hosts must match the mesh, and if members exchange in rounds,
+the scheme must stay valid as they drop out. The launcher checks this before it starts
+any process.
 """
 
-from diamond.dsl.support import check_support
+from diamond.dsl.support import check_support, choose_replica_runner
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
@@ -51,7 +51,8 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     Raises:
         SetupError: If the scheme is unsupported, with one line per problem.
     """
-    check_support(scheme, "actors", SetupError)
+    runner = choose_replica_runner(scheme)
+    check_support(scheme, runner, SetupError)
     axis = scheme.mesh[0]
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
@@ -59,10 +60,9 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
             f"the outermost axis `{axis.name}`; move such an axis to the front of the "
             "mesh"
         )
-    if members.needs_server(members.find_outer_replicas(scheme)):
-        if message := "\n".join(members.find_server_problems(scheme)):
-            raise SetupError(message)
-    elif invalid := find_invalid_size(scheme, make_round_config(scheme, min_members)):
+    if runner == "server":  # It forms no groups of members.
+        return
+    if invalid := find_invalid_size(scheme, make_round_config(scheme, min_members)):
         size, problem = invalid
         raise SetupError(
             f"{size} of {axis.size} members cannot exchange: {problem}; change the "
@@ -77,15 +77,7 @@ def check_stages(hosted: HostedPipeline) -> None:
     Raises:
         SetupError: If the scheme is unsupported, with one line per problem.
     """
-    check_support(hosted.scheme, "actors", SetupError)
-    if refused := hosted.list_unbuilt():
-        raise SetupError(
-            "\n".join(
-                f"{name} with stages on hosts of their own is not built yet: remove "
-                "it, or use the mesh engine"
-                for name in refused
-            )
-        )
+    check_support(hosted.scheme, "stages", SetupError)
 
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:

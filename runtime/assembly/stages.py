@@ -154,7 +154,7 @@ class StageReport(NamedTuple):
 def find_runnable_stages(scheme: Scheme) -> HostedPipeline | None:
     """Like `find_hosted_pipeline`, but None if `--engine actors` refuses a setting."""
     hosted = find_hosted_pipeline(scheme)
-    if hosted is None or hosted.list_unbuilt() or list_objections(scheme, "actors"):
+    if hosted is None or list_objections(scheme, "stages"):
         return None
     return hosted
 

@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support, choose_replica_runner
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import count_member_devices
@@ -22,6 +24,7 @@ from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.actors.transports.processes import ProcessTransport
 from diamond.runtime.assembly.homes import open_root
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
+from diamond.runtime.cli.options import list_given_options
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.console.progress_bar import open_progress
@@ -42,10 +45,12 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         args: Parsed command line.
 
     Raises:
-        SetupError: If `--hosts` counts neither replicas nor stages, or `--ray` is given
-            but Ray is not installed.
+        SetupError: If `--hosts` counts neither replicas nor stages, an option is
+            unsupported, or `--ray` is given but Ray is not installed.
     """
-    hosted = _find_stages(scheme, run_dir, args)
+    hosted = _find_stages(scheme, args.hosts.maximum)
+    runner = "stages" if hosted else choose_replica_runner(scheme)
+    check_option_support(_list_options(run_dir, args), runner, SetupError)
     progress = open_progress(sys.stderr)
     root = open_root(args.data_root or Path(args.file).parent, scheme, progress.note)
     result, counts, wire_bytes = launch_islands(
@@ -63,25 +68,25 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     print_result(scheme.name, result, wire_bytes, args.output_format, counts)
 
 
-def _find_stages(
-    scheme: Scheme, run_dir: Path, args: LaunchOptions
-) -> HostedPipeline | None:
+def _list_options(run_dir: Path, args: LaunchOptions) -> list[Option]:
+    """Returns what the command line asks for that not every engine may support."""
+    is_in_bucket = bool(find_home(run_dir).url)
+    is_wanted = {
+        Option.ELASTIC: args.is_elastic,
+        Option.BUCKET: is_in_bucket,
+        Option.RAY_BUCKET: is_in_bucket and args.ray_address is not None,
+    }
+    return [*list_given_options(), *filter(is_wanted.get, is_wanted)]
+
+
+def _find_stages(scheme: Scheme, num_hosts: int) -> HostedPipeline | None:
     """Returns the pipeline whose stages `--hosts` counts, or None for replicas.
 
     Raises:
         SetupError: If it counts neither.
     """
-    hosted, num_hosts = find_hosted_pipeline(scheme), args.hosts.maximum
+    hosted = find_hosted_pipeline(scheme)
     if hosted is not None and num_hosts == hosted.num_hosts:
-        if (args.hosts.minimum or num_hosts) < num_hosts:
-            raise SetupError(
-                f"a pipeline needs all its stages: pass --hosts {num_hosts}"
-            )
-        if url := find_home(run_dir).url:
-            raise SetupError(
-                f"stages on hosts of their own cannot yet save to {url}: choose a "
-                "directory that all hosts share, or use the mesh engine"
-            )
         return hosted
     check_host_count(scheme, num_hosts, "with --engine actors ")
     return None
@@ -111,11 +116,6 @@ def _make_transport(
     if args.ray_address is None:
         check_tpus_unshared(args.hosts.maximum + (args.num_spares or 0))
         return ProcessTransport(arguments, num_devices, args.heartbeat_timeout)
-    if url := find_home(run_dir).url:
-        raise SetupError(
-            f"the nodes of --ray share the run's directory, so it cannot be {url}: "
-            "choose a shared file system, or use the mesh engine"
-        )
     if importlib.util.find_spec("ray") is None:
         raise SetupError(
             f"--ray needs Ray: install it with `{format_extra_command('ray')}`"

@@ -10,7 +10,9 @@ import os
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
+from diamond.dsl.needs import Option
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.files import to_local_path
 from diamond.runtime.storage.visibility import is_listed
@@ -56,6 +58,18 @@ class RunToRead(LocalPath):
         from diamond.runtime.assembly.homes import open_to_read
 
         return open_to_read(value, lambda text: print_note(as_warning(text)))
+
+
+def list_given_options() -> list[Option]:
+    """Returns the flags on the command line that not every engine may support."""
+    context = click.get_current_context()
+    given = {
+        f"`{parameter.opts[0]}`"
+        for parameter in context.command.params
+        if context.get_parameter_source(str(parameter.name))
+        is ParameterSource.COMMANDLINE
+    }
+    return [option for option in Option if option.value in given]
 
 
 overrides = click.option(

@@ -16,7 +16,7 @@ from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import verify_scheme
-from diamond.dsl.support import list_objections
+from diamond.dsl.support import choose_replica_runner, list_objections
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import (
@@ -121,7 +121,8 @@ def choose_engine(
 
 def refuse_engine(scheme: Scheme, engine: Engine | None) -> InvalidSchemeError:
     """Returns the error for an engine that cannot run a scheme, with any cause."""
-    causes = list_objections(scheme, engine) if engine else []
+    # The mesh engine runs every scheme, so only the actors can have objections.
+    causes = list_objections(scheme, choose_replica_runner(scheme))
     message = f"`--engine {engine}` cannot run this scheme: omit it"
     return InvalidSchemeError("\n".join([message, *causes]))
 

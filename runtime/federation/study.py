@@ -22,11 +22,15 @@ from diamond.compiler.islands.island import Island
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import PREDICTED
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.support import check_support
+from diamond.dsl.needs import Option
+from diamond.dsl.support import (
+    check_option_support,
+    check_support,
+    choose_served_runner,
+)
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
-from diamond.dsl.vocabulary.queries.members import count_member_devices, count_witnesses
+from diamond.dsl.vocabulary.queries.members import count_member_devices
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import (
     get_partition,
@@ -34,7 +38,6 @@ from diamond.dsl.vocabulary.queries.roles import (
     is_masked,
     replicas_agree_after,
 )
-from diamond.runtime.actors.check import check_stages
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.rounds.state_transfer import (
     find_private_names,
@@ -45,7 +48,6 @@ from diamond.runtime.checkpoints import identity, leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.data.sites.summaries import shares_class_counts
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
@@ -69,12 +71,10 @@ def find_served_pipeline(
 ) -> HostedPipeline | None:
     """Returns the pipeline whose stages are the sites, or None if they are replicas.
 
-    A pipeline inside an axis of replicas runs on the devices of each site, unless
-    `num_hosts`, the value of `--hosts`, counts the stages of all replicas.
+    `num_hosts` is the value of `--hosts`.
     """
-    if (hosted := find_hosted_pipeline(scheme)) is None:
-        return None
-    return hosted if len(hosted.axes) == 1 or num_hosts == hosted.num_hosts else None
+    hosted = find_hosted_pipeline(scheme)
+    return hosted if hosted and hosted.has_site_per_stage(num_hosts) else None
 
 
 def check_site_scheme(
@@ -85,20 +85,18 @@ def check_site_scheme(
     `num_hosts` is as in `find_served_pipeline`. With `has_policy`, the caller is a site
     that has a policy of its own.
     """
-    check_support(scheme, "serve", InvalidSchemeError)
-    hosted = find_served_pipeline(scheme, num_hosts)
+    runner = choose_served_runner(scheme, num_hosts)
+    check_support(scheme, runner, InvalidSchemeError)
+    check_option_support([Option.POLICY] * has_policy, runner, InvalidSchemeError)
     problems = ["the scheme has no `data` block"] * (scheme.data is None)
-    problems += (
-        _find_stage_problems(hosted, has_policy) if hosted else _find_problems(scheme)
-    )
+    if runner == "serve":
+        problems += _find_problems(scheme)
     if problems := [*problems, *find_bypasses(scheme)]:
         raise InvalidSchemeError("\n".join(problems))
-    if hosted:
-        check_stages(hosted)
 
 
 def _find_problems(scheme: Scheme) -> Iterator[str]:
-    """Yields the refusals of a scheme whose sites are replicas."""
+    """Yields what a scheme lacks for its replicas to be sites."""
     axes = {block.axis for block in scheme.replicas}
     if not scheme.mesh or scheme.mesh[0].name not in axes or scheme.mesh[0].size < 2:
         yield (
@@ -112,38 +110,6 @@ def _find_problems(scheme: Scheme) -> Iterator[str]:
         yield (
             "under `privacy`, each site must sample rows of its own and add all of its "
             "noise: add `partition = files` to `data`"
-        )
-
-
-def _find_stage_problems(hosted: HostedPipeline, has_policy: bool) -> Iterator[str]:
-    """Yields the refusals of a pipeline whose stages are sites."""
-    scheme = hosted.scheme
-    protections = {
-        "`privacy`": scheme.train.privacy,
-        "`masked = true`": is_masked(scheme),
-        "a `policy`": scheme.policy or has_policy,
-    }
-    for name in filter(protections.get, protections):
-        yield (
-            f"{name} cannot protect the stages of a pipeline, which send each other "
-            "the examples and their activations: remove it, or make the sites replicas"
-        )
-    # The batches of site 0, the evaluations and the final model pass by such a mean.
-    if count_witnesses(scheme) > 1:
-        yield (
-            "a robust mean cannot protect sites that are stages, since all train on "
-            "the data of site 0: use a plain mean, or give each site a whole pipeline "
-            f"with --hosts {hosted.num_replicas}"
-        )
-    unbuilt = {
-        "`partition`": get_partition(scheme),
-        "data from a plugin": isinstance(scheme.data, PluginData),
-        "`weights = balanced`": shares_class_counts(scheme),
-    }
-    for name in filter(unbuilt.get, unbuilt):
-        yield (
-            f"{name} is not built yet for sites that are stages, of which only site 0 "
-            "has data: change the scheme, or use `diamondc launch --engine actors`"
         )
 
 

@@ -10,6 +10,8 @@ planned traffic. The data itself is checked by `admission.py`.
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis, is_masked
 from diamond.dsl.vocabulary.sums import KMeans
@@ -48,10 +50,7 @@ def check_enforceable(
         InvalidSchemeError: If a policy limits data that Diamond does not read itself.
     """
     if is_masked(scheme) and peers.num_processes > 1:
-        raise SetupError(
-            "the processes of a mesh have no keys, and would send their sums without "
-            "masks: use `diamondc serve`, or simulate the sites in one process"
-        )
+        check_option_support([Option.MASKED_PROCESSES], "mesh", SetupError)
     axis = find_inter_site_axis(scheme)
     policies = [policy for policy in (*policies, scheme.policy) if policy is not None]
     if axis is None or not policies:

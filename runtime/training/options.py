@@ -6,7 +6,8 @@ say how to run it, and this module refuses those that contradict the mesh.
 
 import math
 
-from diamond.dsl.support import check_support
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support, check_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.layout import check_process_count
@@ -23,6 +24,8 @@ def check_options(
         )
     if engine:
         check_support(scheme, engine, SetupError)
+        if num_processes > 1:
+            check_option_support([Option.PROCESSES], engine, SetupError)
     size = count_mesh_devices(scheme)
     if num_devices is not None and num_devices != size:
         axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
@@ -35,10 +38,6 @@ def check_options(
         raise SetupError(
             f"--devices {num_devices}, but the mesh ({axes}) has {size} devices; "
             f"change the mesh{next(hints, '')}, or omit --devices"
-        )
-    if num_processes > 1 and engine != "mesh":
-        raise SetupError(
-            f"the {engine} engine runs in one process, not in {num_processes}"
         )
     check_process_count(scheme.mesh, num_processes)
 

@@ -21,7 +21,7 @@ parallelism { pipeline(microbatches = 2) over stage }
         ("--site 3", 2, "has the sites 0 to 1, not 3"),
         ("--site 4 --hosts 4", 2, "has the sites 0 to 3, not 4"),
         ("--site 1 --hosts 3", 2, "pass --hosts 4, or 2"),
-        ("--site 1 --hosts 4 --policy own.diamond", 1, "a `policy` cannot protect"),
+        ("--site 1 --hosts 4 --policy own.diamond", 1, "it cannot protect them"),
         ("--hosts 4", 2, "add --site N"),
     ],
 )

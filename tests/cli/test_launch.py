@@ -59,9 +59,6 @@ def test_hosts_that_make_no_sense(called, options, told):
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ("--ray auto", "--ray needs --engine actors"),
-        ("--spares 0", "--spares needs --engine actors"),
-        ("--engine actors --resize", "--resize needs the mesh engine"),
         ("--engine actors --resources GPU=1", "--resources needs --ray"),
         ("--resources CPU=1,GPU", "'GPU' is not of the form NAME=AMOUNT"),
         ("--resources GPU=1.5", "must be an integer"),

@@ -69,7 +69,7 @@ def test_actors_refuse_what_they_do_not_certify(call, scheme, policy):
     arguments = ("--hosts", 2, "--engine", "actors", "--policy", allowed)
     code, _, err = call("launch", scheme, *arguments)
     assert code == 2
-    assert "--policy needs the mesh engine" in err
+    assert "`--policy` with `--engine actors` is not built" in err
 
 
 def test_a_policy_is_checked_like_a_scheme(call, scheme, policy):

@@ -10,9 +10,7 @@ import math
 from dataclasses import replace
 from typing import NamedTuple
 
-from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
-from diamond.dsl.vocabulary.phases import list_phases
-from diamond.dsl.vocabulary.queries.members import needs_server
+from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 
@@ -58,26 +56,13 @@ class HostedPipeline(NamedTuple):
         replica, stage = divmod(host, self.axis.size)
         return f"stage {stage}" + f" of replica {replica}" * (self.num_replicas > 1)
 
-    def list_unbuilt(self) -> list[str]:
-        """Names the scheme's settings that stages on their own hosts cannot run yet."""
-        scheme = self.scheme
-        settings = {
-            "`schedule = interleaved`": self.pipeline.chunks > 1,
-            "`offload`": scheme.train.offload != "none",
-            "`rows`": any(iter_active_strategies(scheme, Rows)),
-            "a parameter server, or a rule with stale gradients": any(
-                map(needs_server, scheme.replicas)
-            ),
-            # The correction would have to join the gradient before its norm is taken.
-            "`clip` beside a drift `correction`": scheme.train.clip is not None
-            and any(
-                getattr(phase.value, "correction", None)
-                for block in scheme.replicas
-                for phase in list_phases(block.consistency)
-            ),
-            "`redundancy`": any(block.redundancy for block in scheme.replicas),
-        }
-        return [name for name, is_set in settings.items() if is_set]
+    def has_site_per_stage(self, num_hosts: int | None) -> bool:
+        """Returns whether `diamondc serve` makes each stage a site.
+
+        A pipeline inside an axis of replicas runs on the devices of each site, unless
+        `num_hosts`, the value of `--hosts`, counts the stages of all replicas.
+        """
+        return len(self.axes) == 1 or num_hosts == self.num_hosts
 
     def join_stages(self) -> Scheme:
         """Returns the scheme without its pipeline, whose model the stages divide.

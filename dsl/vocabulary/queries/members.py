@@ -20,10 +20,8 @@ from diamond.dsl.vocabulary.consistency import (
     Synchronous,
 )
 from diamond.dsl.vocabulary.parallelism import Zero
-from diamond.dsl.vocabulary.phases import Scheduled, list_phases
-from diamond.dsl.vocabulary.queries.traits import BLOCKWISE_CODECS
+from diamond.dsl.vocabulary.phases import list_phases
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
-from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
 # Rules under which the server applies each gradient on arrival, without averaging.
@@ -101,35 +99,7 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
     return replace(scheme, mesh=mesh, data=data)
 
 
-def find_server_problems(scheme: Scheme) -> Iterator[str]:
-    """Yields what the server of a scheme that `needs_server` does not support."""
-    outer = find_outer_replicas(scheme)
-    clauses = (outer.centralization, outer.consistency, outer.compression)
-    centralization, consistency, compression = clauses
-    server = f"the parameter server of `{outer.axis}`"
-    if any(isinstance(clause, Scheduled) for clause in clauses):
-        yield f"{server} does not support schedules; use a single term per clause"
-        return
-    if not isinstance(consistency, (Synchronous, *STALE_RULES)):
-        yield f"`{term_name(consistency)}` exchanges in rounds; use it with `allreduce`"
-    if not isinstance(compression, (NoCompression, *BLOCKWISE_CODECS)):
-        yield (
-            f"{server} cannot decode `{term_name(compression)}` from a single member; "
-            "use a blockwise codec, such as `int8`"
-        )
-    has_backup = isinstance(centralization, ParameterServer) and centralization.backup
-    if has_backup and isinstance(consistency, STALE_RULES):
-        yield f"{server} never waits under `{term_name(consistency)}`; remove `backup`"
-    # Members have no optimizer and only compute gradients, so the axes inside a member
-    # must reduce gradients synchronously and without compression.
-    for name in _find_inexact_inner_axes(scheme):
-        yield (
-            f"{server} requires each member's exact gradient; remove the "
-            f"consistency, centralization and compression settings of `{name}`"
-        )
-
-
-def _find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
+def find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
     """Yields the axes inside a member that do not compute the exact mean gradient."""
     exact_clauses = (AllReduce(), Synchronous(), NoCompression())
     for block in scheme.replicas:

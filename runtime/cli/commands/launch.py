@@ -16,6 +16,8 @@ from typing import Any
 
 import click
 
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, HostRange, LaunchOptions
@@ -35,7 +37,6 @@ TRAINING_FLAGS = (
     "--tensorboard",
     "--profile",
 )
-MESH_FLAGS = ("--devices", "--interface", "--policy", "--rejoin", "--print")
 SCHEDULERS = ("slurm", "mpi", "k8s")
 DEFAULT_REJOIN_SECONDS = 300.0
 
@@ -224,9 +225,7 @@ def launch(**values: Any) -> None:
     replicas, and --hosts counts the stages of all replicas, each actor is one stage.
     All stages return to the last checkpoint when one is lost. A spare has opened the
     data, but compiles only once it knows which stage it replaces. --patience then
-    limits the time between two messages that a stage reads. Stages do not support
-    `interleaved`, `offload`, `rows`, `redundancy`, a parameter server, `clip` beside a
-    drift correction, or a run in a bucket.
+    limits the time between two messages that a stage reads.
 
     An exception in a plugin ends the run without a restart. Only actors replace a
     process after an `OSError`, which may be temporary.
@@ -242,8 +241,6 @@ def launch(**values: Any) -> None:
     if not args.is_elastic:
         advice = "add --hosts MIN:MAX, or remove it"
         args.reject("--rejoin", reason=f"needs a variable number of hosts: {advice}")
-    if args.engine == "mesh":
-        args.reject("--spares", "--ray", reason="needs --engine actors")
     if args.ray_address is None:
         args.reject("--resources", reason="needs --ray")
     if Path(args.file).suffix == ".py":
@@ -260,8 +257,6 @@ def launch(**values: Any) -> None:
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 
-        flags = [flag for flag in TRAINING_FLAGS if flag != "--tensorboard"]
-        args.reject(*MESH_FLAGS, *flags, reason="needs the mesh engine")
         launch_actors(scheme, run_dir, args)
     else:
         _launch_mesh(scheme, run_dir, args)
@@ -269,11 +264,8 @@ def launch(**values: Any) -> None:
 
 def _launch_script(args: LaunchOptions) -> None:
     """Supervises one `diamondc script` worker per host."""
-    if args.engine == "actors":
-        raise SetupError(
-            "--engine actors needs a .diamond file: use --plugin for a custom model, "
-            "loss or data"
-        )
+    given = [Option.SCRIPT, *options.list_given_options()]
+    check_option_support(given, args.engine, SetupError)
     reason = "is only for schemes: pass it to diamond.run in the script"
     if args.is_elastic:
         raise SetupError(f"--hosts MIN:MAX {reason}")
@@ -293,6 +285,7 @@ def _launch_script(args: LaunchOptions) -> None:
 
 def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     """Supervises one `diamondc run` worker per host, or prints a job file for them."""
+    check_option_support(options.list_given_options(), "mesh", SetupError)
     min_hosts, max_hosts = args.hosts
     devices_per_host = count_local_devices(scheme.mesh, max_hosts)
     elastic_mesh = None

@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
@@ -26,12 +27,6 @@ from diamond.runtime.devices import claim_gpu_memory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.visibility import is_listed
-
-RESIZE_NEEDS_MESH = (
-    "--resize only works with the mesh engine, since the reference engine has a state "
-    "for each replica: remove --resize and resume with the same number of replicas, or "
-    "start again in another directory with --out"
-)
 
 
 @click.command(
@@ -151,8 +146,7 @@ def run(
     """
     process = ProcessOptions(**process_values)
     with process.report_to_supervisor() as heartbeat, contextlib.ExitStack() as stack:
-        if resize and engine == "reference":
-            raise SetupError(RESIZE_NEEDS_MESH)
+        check_option_support(options.list_given_options(), engine, SetupError)
         # The first process prints the warnings for all, unless `launch` already has.
         is_quiet = bool(process.process_id) or process.supervisor_pid is not None
         policy = load_policy(policy_file)

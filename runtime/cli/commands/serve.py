@@ -9,12 +9,16 @@ from pathlib import Path
 
 import click
 
-from diamond.dsl.support import check_support
+from diamond.dsl.support import (
+    check_option_support,
+    check_support,
+    choose_served_runner,
+)
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_scheme
-from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 
 @click.command(
@@ -133,8 +137,10 @@ def serve(
 
     require_extra()
     scheme, source_map = load_scheme(file, overrides)
+    runner = choose_served_runner(scheme, num_hosts)
     with source_map.locate_errors():
-        check_support(scheme, "serve", InvalidSchemeError)
+        check_support(scheme, runner, InvalidSchemeError)
+    check_option_support(options.list_given_options(), runner, SetupError)
     run_dir = out or Path("runs") / scheme.name
     # The directory is taken before the slow imports, because `diamondc invite` waits
     # for as long as this process holds it.

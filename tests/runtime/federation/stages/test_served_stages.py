@@ -250,7 +250,7 @@ def test_replicas_survive_a_killed_site_and_a_killed_coordinator(tmp_path, monke
 def test_a_sites_policy_refuses_to_be_a_stage_of_a_replica(tmp_path, monkeypatch):
     study = open_replicas(tmp_path, monkeypatch, more="replicas over site { }")
     study.start(lambda: study.join(0, Policy()))
-    with pytest.raises(InvalidSchemeError, match="a `policy` cannot protect"):
+    with pytest.raises(InvalidSchemeError, match=r"policy` .* cannot protect"):
         study.serve(num_hosts=4)
     assert not study.shown
 

@@ -377,10 +377,10 @@ def test_protections_and_unbuilt_settings_refuse_stages(tmp_path):
     masked = (Replicas("chip", centralization=AllReduce(masked=True)),)
     mesh = (*scheme.mesh, Axis("chip", 2))
     for changes, reason in (
-        ({"policy": Policy()}, "a `policy` cannot protect"),
-        ({"train": private}, "`privacy` cannot protect"),
-        ({"mesh": mesh, "replicas": masked}, "`masked = true` cannot protect"),
-        ({"train": balanced}, "`weights = balanced` is not built yet"),
+        ({"policy": Policy()}, "a `policy` .* cannot protect"),
+        ({"train": private}, "`privacy` .* cannot protect"),
+        ({"mesh": mesh, "replicas": masked}, "`masked = true` .* cannot protect"),
+        ({"train": balanced}, "`weights = balanced` .* is not built yet"),
     ):
         with pytest.raises(InvalidSchemeError, match=reason):
             check_site_scheme(replace(scheme, **changes))
@@ -414,8 +414,8 @@ def test_what_protects_whole_pipelines_refuses_their_stages(tmp_path):
     mesh = Axis("site", 3), Axis("stage", 2)
     robust = replace(scheme, mesh=mesh, replicas=median)
     assert choose_serving(robust).describe_roles() is None
-    with pytest.raises(InvalidSchemeError, match=r"robust mean cannot .* --hosts 3"):
+    with pytest.raises(InvalidSchemeError, match=r"robust mean .* cannot .* --hosts 3"):
         choose_serving(robust, 6)
     check_site_scheme(scheme, has_policy=True)
-    with pytest.raises(InvalidSchemeError, match="a `policy` cannot protect"):
+    with pytest.raises(InvalidSchemeError, match=r"`--policy` .* cannot protect"):
         check_site_scheme(scheme, 4, has_policy=True)

@@ -1,0 +1,171 @@
+"""Names what a run may ask for that not every engine or command provides.
+
+A *need* is such a feature of a scheme, the user's declaration of a run, and an *option*
+is such a wish on the command line. Each has a row in the table of `support.py`.
+"""
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import Any
+
+from diamond.dsl.vocabulary import (
+    ByLoss,
+    ByRate,
+    CrossEntropy,
+    Local,
+    NoCompression,
+    ParameterServer,
+    Pipeline,
+    Replicas,
+    Scheme,
+    Synchronous,
+    Table,
+    Text,
+    Transformer,
+)
+from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.phases import Scheduled, list_phases
+from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.queries import members, roles
+from diamond.dsl.vocabulary.queries.traits import BLOCKWISE_CODECS
+from diamond.dsl.vocabulary.sums import learns_by_sums
+
+
+class Need(Enum):
+    """A feature that has a row in `SUPPORT`. Its value is its name in messages."""
+
+    SUMS = "learning by sums"
+    POPULATION = "a population"
+    ENSEMBLE = "an ensemble"
+    OFFLOAD = "`offload = optimizer`"
+    STREAMED = "`offload = parameters`"
+    BY_RATE = "`adaptive = by_rate`"
+    BY_LOSS = "`adaptive = by_loss`"
+    POLICY = "a `policy`"
+    KEY = "a table with a `key`"
+    SERVER = "a parameter server"
+    NON_FINITE = "`non_finite`"
+    SPIKES = "`skip_spikes`"
+    ARCHIVE = "`archive`"
+    PRIVACY = "`privacy`"
+    MASKS = "`masked = true`"
+    STAGE_CODEC = "a pipeline's `compression`"
+    BOTTLENECK = "a `bottleneck`"
+    SOURCES = "`sources`"
+    PRODUCTS = "`remat = products`"
+    EXPERTS = "`experts`"
+    PYTORCH = "a PyTorch model"
+    INTERLEAVED = "`schedule = interleaved`"
+    CLIPPED_CORRECTION = "`clip` beside a drift `correction`"
+    REDUNDANCY = "`redundancy`"
+    ROBUST = "a robust mean"
+    PARTITION = "`partition`"
+    PLUGIN_DATA = "data from a plugin"
+    BALANCED = "`weights = balanced`"
+    PHASES = "a schedule of terms on the outermost axis"
+    ROUNDS = "`local` or `pipelined` on the outermost axis"
+    JOINT_CODEC = "an outermost codec that is not blockwise"
+    STALE_BACKUP = "`backup` beside stale gradients"
+    INEXACT_INNER = "an inner axis without a plain mean of gradients"
+
+
+class Option(Enum):
+    """A wish on the command line. Its value is its name in messages.
+
+    If that name is just a flag, the commands notice by themselves that it was given.
+    """
+
+    CHANGE = "`--change`"
+    BRANCH = "`--branch-from`"
+    PROFILE = "`--profile`"
+    TENSORBOARD = "`--tensorboard`"
+    RESIZE = "`--resize`"
+    OVERLAP = "`--overlap`"
+    POLICY = "`--policy`"
+    DEVICES = "`--devices`"
+    INTERFACE = "`--interface`"
+    REJOIN = "`--rejoin`"
+    PRINT = "`--print`"
+    SPARES = "`--spares`"
+    RAY = "`--ray`"
+    BUCKET = "`--out` in a bucket"
+    RAY_BUCKET = "`--ray` and `--out` in a bucket"
+    ELASTIC = "`--hosts MIN:MAX`"
+    MIN_SITES = "`--min-sites` below the number of sites"
+    PROCESSES = "`--num-processes` above 1"
+    MASKED_PROCESSES = "`masked = true` in several processes of a mesh"
+    SCRIPT = "a Python script"
+
+
+def list_needs(scheme: Scheme) -> list[Need]:
+    """Returns the needs of a valid scheme."""
+    period = roles.find_adaptive_period(scheme)
+    adaptive = period and period[1].value.adaptive
+    outer = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    rules = _list_terms(outer, "consistency")
+    has_backup = any(
+        isinstance(term, ParameterServer) and term.backup
+        for term in _list_terms(outer, "centralization")
+    )
+    has_correction = any(
+        isinstance(rule, Local) and rule.correction
+        for rule in _list_terms(scheme.replicas, "consistency")
+    )
+    loss = scheme.train.loss
+    pipelines = [term for _, term in roles.iter_active_strategies(scheme, Pipeline)]
+    transformer = scheme.model if isinstance(scheme.model, Transformer) else None
+    has_need = {
+        Need.SUMS: learns_by_sums(scheme.model),
+        Need.POPULATION: roles.has_population(scheme),
+        Need.ENSEMBLE: roles.has_ensemble(scheme),
+        Need.OFFLOAD: scheme.train.offload == "optimizer",
+        Need.STREAMED: scheme.train.offload == "parameters",
+        Need.BY_RATE: isinstance(adaptive, ByRate),
+        Need.BY_LOSS: isinstance(adaptive, ByLoss),
+        Need.POLICY: scheme.policy is not None,
+        Need.KEY: isinstance(scheme.data, Table) and scheme.data.key is not None,
+        Need.SERVER: any(map(members.needs_server, outer)),
+        Need.NON_FINITE: scheme.train.non_finite != "stop",
+        Need.SPIKES: scheme.train.skip_spikes is not None,
+        Need.ARCHIVE: scheme.train.archive is not None,
+        Need.PRIVACY: scheme.train.privacy is not None,
+        Need.MASKS: roles.is_masked(scheme),
+        Need.STAGE_CODEC: any(x.compression != NoCompression() for x in pipelines),
+        Need.BOTTLENECK: transformer is not None and transformer.boundary is not None,
+        Need.SOURCES: isinstance(scheme.data, Text) and bool(scheme.data.sources),
+        Need.PRODUCTS: scheme.train.remat == "products",
+        Need.EXPERTS: transformer is not None and transformer.experts is not None,
+        # A scheme does not say which library a plugin's module is written in, so a
+        # runner that cannot train one would have to refuse it once it is built.
+        Need.PYTORCH: isinstance(scheme.model, Imported),
+        Need.INTERLEAVED: any(x.chunks > 1 for x in pipelines),
+        Need.CLIPPED_CORRECTION: scheme.train.clip is not None and has_correction,
+        Need.REDUNDANCY: any(block.redundancy for block in scheme.replicas),
+        Need.ROBUST: members.count_witnesses(scheme) > 1,
+        Need.PARTITION: roles.get_partition(scheme) is not None,
+        Need.PLUGIN_DATA: isinstance(scheme.data, PluginData),
+        Need.BALANCED: isinstance(loss, CrossEntropy) and loss.weights == "balanced",
+        Need.PHASES: any(
+            isinstance(clause, Scheduled)
+            for block in outer
+            for clause in (block.centralization, block.consistency, block.compression)
+        ),
+        Need.ROUNDS: any(
+            not isinstance(rule, (Synchronous, *members.STALE_RULES)) for rule in rules
+        ),
+        Need.JOINT_CODEC: any(
+            not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS))
+            for codec in _list_terms(outer, "compression")
+        ),
+        Need.STALE_BACKUP: has_backup
+        and any(isinstance(rule, members.STALE_RULES) for rule in rules),
+        Need.INEXACT_INNER: any(members.find_inexact_inner_axes(scheme)),
+    }
+    return [need for need in Need if has_need[need]]
+
+
+def _list_terms(blocks: Iterable[Replicas], clause: str) -> list[Any]:
+    """Returns the terms that a clause has in any of the blocks, in any phase."""
+    return [
+        phase.value for block in blocks for phase in list_phases(getattr(block, clause))
+    ]
