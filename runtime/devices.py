@@ -83,9 +83,9 @@ def has_tpu_runtime(environment: Mapping[str, str]) -> bool:
 def _will_use_tpus() -> bool:
     if not has_tpu_runtime(os.environ):
         return False
-    from diamond.compiler import compat_processes  # imports JAX, which is slow
+    from diamond.compiler.compat import processes  # imports JAX, which is slow
 
-    return compat_processes.count_tpu_chips() > 0
+    return processes.count_tpu_chips() > 0
 
 
 def check_tpus_unshared(num_processes: int) -> None:
@@ -106,13 +106,13 @@ def _expects_accelerator() -> bool:
     """Predicts whether JAX's default backend, once it starts, will be a GPU or TPU."""
     import jax
 
-    from diamond.compiler import compat_processes
+    from diamond.compiler.compat import processes
 
     if (jax.config.values["jax_platforms"] or "").startswith("cpu"):
         return False
     # The packages that support GPUs all install themselves into `jax_plugins`.
     has_plugin = importlib.util.find_spec("jax_plugins") is not None
-    return (has_plugin and compat_processes.has_gpu()) or _will_use_tpus()
+    return (has_plugin and processes.has_gpu()) or _will_use_tpus()
 
 
 def assign_devices(slot: int, num_devices: int) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import ast
 import functools
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -44,10 +45,8 @@ ROOMS = {
         "cores",
         "processor",
         "row_products",
-        "compat_cache",
         "convolutions",
         "compat",
-        "compat_processes",
         "collector",
         "deprecated",
         "random_bits",
@@ -237,6 +236,17 @@ def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():
     for path in (ROOT / "compiler" / "exchange").rglob("*.py"):
         found = {each for each in imports_of(path) if "compiler.parallelism" in each}
         assert not found, path
+
+
+def test_only_one_file_names_the_private_modules_of_jax():
+    private = re.compile(r"\bjax\._src|from jax import .*\b_src|(from|import) jaxlib")
+    files = (path for name in ORDER for path in (ROOT / name).rglob("*.py"))
+    found = [
+        path
+        for path in (*files, *(ROOT / "diamond").glob("*.py"))
+        if private.search(path.read_text())
+    ]
+    assert found == [ROOT / "compiler/compat/private.py"]
 
 
 def test_a_warning_has_a_level_and_not_only_a_word():

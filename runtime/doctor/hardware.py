@@ -16,7 +16,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat_processes import count_tpu_chips, has_gpu
+from diamond.compiler.compat.processes import count_tpu_chips, has_gpu
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import Transport, estimate_message_seconds
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_si

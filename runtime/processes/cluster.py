@@ -138,6 +138,6 @@ def _is_tpu_pod(environment: Mapping[str, str]) -> bool:
     """Returns whether this is one of several hosts whose TPUs JAX would connect."""
     if not has_tpu_runtime(environment):
         return False
-    from diamond.compiler import compat_processes  # imports JAX, which is slow
+    from diamond.compiler.compat import processes  # imports JAX, which is slow
 
-    return compat_processes.count_tpu_hosts() > 1
+    return processes.count_tpu_hosts() > 1

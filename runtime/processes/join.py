@@ -15,7 +15,7 @@ from pathlib import Path
 
 import jax
 
-from diamond.compiler import compat_processes
+from diamond.compiler.compat import processes
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes import addresses
 from diamond.runtime.processes.cluster import Cluster, find_cluster
@@ -66,7 +66,7 @@ def join_cluster(
     # The preemption service would intercept SIGTERM, which the training loop handles.
     jax.config.update("jax_enable_preemption_service", False)
     try:
-        address, num_processes, rank = compat_processes.find_processes(
+        address, num_processes, rank = processes.find_processes(
             cluster.coordinator,
             cluster.num_processes,
             cluster.process_id,
@@ -100,7 +100,7 @@ def join_cluster(
             f"{reason}"
         ) from error
     if ip := interface_ip or addresses.choose_collectives_ip(meeting.own_ip):
-        compat_processes.bind_cpu_collectives(ip)
+        processes.bind_cpu_collectives(ip)
     return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
 
 
@@ -134,7 +134,7 @@ def find_peers(heartbeat_timeout: int) -> Peers:
             interface=None,
             run_id=script_name,
         )
-    rank, num_processes = compat_processes.get_process_index_and_count()
+    rank, num_processes = processes.get_process_index_and_count()
     if num_processes == 1:
         return ALONE
     return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
@@ -151,8 +151,8 @@ def leave_cluster(exit_code: int) -> None:
     """
     install_abort_handler(lambda _: os._exit(exit_code))
     with contextlib.suppress(RuntimeError):  # The peers are gone or unresponsive.
-        client = compat_processes.get_coordination_client()
-        rank, num_processes = compat_processes.get_process_index_and_count()
+        client = processes.get_coordination_client()
+        rank, num_processes = processes.get_process_index_and_count()
         if rank != 0:
             client.key_value_set(f"diamond/left/{rank}", "")
             return
@@ -164,7 +164,7 @@ class CoordinatorStore:
     """A `KeyValueStore` backed by JAX's coordination service."""
 
     def __init__(self) -> None:
-        self._client = compat_processes.get_coordination_client()
+        self._client = processes.get_coordination_client()
 
     def put(self, key: str, value: str) -> None:
         """Sets `key`, overwriting any existing value."""

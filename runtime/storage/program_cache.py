@@ -147,8 +147,8 @@ def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
     """
     import jax
 
-    from diamond.compiler.compat_cache import install_cache
-    from diamond.compiler.compat_processes import get_process_index_and_count
+    from diamond.compiler.compat.cache import install_cache
+    from diamond.compiler.compat.processes import get_process_index_and_count
 
     settings, max_bytes = jax.config.values, _read_limit()
     is_off = not max_bytes or not settings["jax_enable_compilation_cache"]

@@ -62,7 +62,10 @@ def as_import_failure(error: BaseException) -> LibraryError | None:
         if isinstance(cause, LibraryError):
             return cause
         if library := _find_broken_library(cause):
-            return _make_failure(f"{library} cannot be imported", cause)
+            module = str(getattr(cause, "name", ""))
+            is_private = module.startswith(f"{library}.") and "._src" in module
+            subject = f"a private part of {library}" if is_private else library
+            return _make_failure(f"{subject} cannot be imported", cause)
         cause = cause.__cause__
     return None
 

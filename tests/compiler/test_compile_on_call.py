@@ -11,7 +11,7 @@ from diamond.compiler import compat
 def test_two_names_for_one_sharding_share_a_program(monkeypatch):
     compiled, real = [], compat.compile_traced
     monkeypatch.setattr(
-        compat, "compile_traced", lambda *x: compiled.append(1) or real(*x)
+        compat.compilation, "compile_traced", lambda *x: compiled.append(1) or real(*x)
     )
     mesh = Mesh(np.array(jax.devices()[:2]).reshape(1, 2), ("site", "chip"))
     double = compat.compile_on_call(jax.jit(lambda x: 2 * x), mesh)

@@ -60,7 +60,7 @@ def assert_as_by_xla(function, arguments, tolerance=1e-12):
 @pytest.fixture
 def small_chunks(monkeypatch):
     """Makes small arrays take the loops and the algorithms of large ones."""
-    monkeypatch.setattr(compat, "count_cores", lambda: 1)
+    monkeypatch.setattr(compat.lowering, "count_cores", lambda: 1)
     monkeypatch.setattr(patches, "CHUNK_PATCHES", 16)
     monkeypatch.setattr(winograd, "_CHUNK_TILES", 12)
     monkeypatch.setattr(choice, "MIN_WINOGRAD_WORK", 0)
@@ -69,7 +69,7 @@ def small_chunks(monkeypatch):
 @pytest.fixture(params=[False, True], ids=["avx2", "avx512"])
 def has_avx512(request, monkeypatch):
     """Makes the choices of each processor in turn, whichever runs the tests."""
-    for module in (choice, compat, winograd):
+    for module in (choice, compat.lowering, winograd):
         monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: request.param)
     return request.param
 
@@ -226,14 +226,14 @@ def test_the_shape_and_the_type_choose(layer, pixels, dtype, expected, chosen):
         # Other programs, and those for accelerators, keep all three convolutions.
         assert traced.lower().as_text().count("stablehlo.convolution") >= 3
         assert not chosen
-        compat._lower(traced, make_mesh(), None)
+        compat.lowering.lower_traced(traced, make_mesh(), None)
     assert set(chosen) == expected
 
 
 def lower_layer(*shapes):
     arguments = [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
     traced = jax.jit(differentiate(make_layer())).trace(*arguments)
-    return compat._lower(traced, make_mesh(), None).as_text()
+    return compat.lowering.lower_traced(traced, make_mesh(), None).as_text()
 
 
 def test_the_processor_chooses_a_first_layer_s_algorithm(has_avx512, chosen):
@@ -242,7 +242,7 @@ def test_the_processor_chooses_a_first_layer_s_algorithm(has_avx512, chosen):
 
 
 def test_the_processor_chooses_winograd_s_chunks(has_avx512, monkeypatch):
-    monkeypatch.setattr(compat, "count_cores", lambda: 1)
+    monkeypatch.setattr(compat.lowering, "count_cores", lambda: 1)
     text = lower_layer((8, 32, 32, 32), (3, 3, 32, 32))
     assert f"<36x{128 if has_avx512 else 256}x32xf32>" in text
 
@@ -305,7 +305,7 @@ def test_jax_s_setting_of_the_precision_turns_winograd_off(chosen):
     arguments = [jax.ShapeDtypeStruct(shape, "float32") for shape in shapes]
     with jax.default_matmul_precision("highest"):
         traced = jax.jit(differentiate(make_layer())).trace(*arguments)
-    compat._lower(traced, make_mesh(), None)
+    compat.lowering.lower_traced(traced, make_mesh(), None)
     assert set(chosen) == GRADIENT
 
 

@@ -47,7 +47,7 @@ def test_only_a_step_with_all_replicas_gets_wide_vectors(monkeypatch):
     def compute_loss(model, batch):
         return (model.weight[...] * batch["x"]).mean()
 
-    monkeypatch.setattr(compat, "is_tuned_for_avx512", lambda: True)
+    monkeypatch.setattr(compat.compilation, "is_tuned_for_avx512", lambda: True)
     scheme, _ = load_text("train { optimizer = sgd(lr = 0.1) }")
     batch = {"x": np.ones(1, "float32")}
     program = diamond.compile(scheme, Model(), compute_loss, batch=batch)

@@ -27,7 +27,9 @@ def with_locations():
 )
 def test_only_such_a_mesh_omits_them(monkeypatch, platform, processes, has_locations):
     devices = [SimpleNamespace(platform=platform, process_index=x) for x in processes]
-    monkeypatch.setattr(compat, "arrange_devices", lambda *_, **__: jax.devices()[:2])
+    monkeypatch.setattr(
+        compat.meshes, "arrange_devices", lambda *_, **__: jax.devices()[:2]
+    )
     compat.make_mesh((2,), ("host",), devices)
     text = jax.jit(lambda x: 2 * x).lower(1.0).as_text(debug_info=True)
     assert (Path(__file__).name in text) == has_locations

@@ -32,6 +32,10 @@ from diamond.compiler.compat import (
     iter_equations,
     make_splash_kernel,
 )
+from diamond.compiler.compat.private import (
+    Fallback,
+    needs_fallback,
+)
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.cudnn_attention import (
     MAX_PACKED_VALUES,
@@ -254,6 +258,8 @@ def _find_objection(kernel: str, case: AttentionCase, device: Any) -> str:
     """Returns why this process cannot use a kernel. Only a `device` can try it."""
     if not is_fusion_allowed():
         return f"{ATTENTION_ENV} is `blockwise`"
+    if kernel == "cudnn" and needs_fallback(Fallback.UNFUSED_ATTENTION):
+        return f"Diamond cannot call cuDNN through jax {jax.__version__}"
     # Splash attention has 32-bit indices, and cannot raise the precision of a product.
     for setting in ("jax_enable_x64", "jax_default_matmul_precision"):
         if kernel == "splash" and jax.config.values[setting]:

@@ -93,8 +93,10 @@ def test_a_collective_in_a_loop_is_refused_by_the_name_of_the_loop():
 
 def test_an_island_s_products_are_lowered_as_those_of_a_mesh(monkeypatch):
     seen = []
-    monkeypatch.setattr(compat, "HAS_SLOW_ROW_PRODUCTS", True)
-    monkeypatch.setattr(compat, "find_faster_product", lambda *args: seen.append(args))
+    monkeypatch.setattr(compat.lowering, "HAS_SLOW_ROW_PRODUCTS", True)
+    monkeypatch.setattr(
+        compat.lowering, "find_faster_product", lambda *args: seen.append(args)
+    )
     x = np.eye(2, dtype=np.float32)
     run = split(lambda x: x.T @ x, x)
     for scale in (1, 3):

@@ -269,7 +269,8 @@ def test_no_host_takes_a_kernel_that_fails_on_one():
 def accelerator(monkeypatch):
     """Makes the CPU count as a device that rounds the operands of fp32 products."""
     needs = compat.needs_fp32_products
-    monkeypatch.setattr(compat, "needs_fp32_products", lambda _, p: needs("gpu", p))
+    for module in (compat, compat.precision):
+        monkeypatch.setattr(module, "needs_fp32_products", lambda _, p: needs("gpu", p))
 
 
 def test_the_precision_of_products_stays_within_a_program(accelerator):

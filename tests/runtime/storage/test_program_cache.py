@@ -8,7 +8,8 @@ from pathlib import Path
 import jax
 import pytest
 
-from diamond.compiler import compat_cache, compat_processes
+from diamond.compiler.compat import cache as compat_cache
+from diamond.compiler.compat import processes as compat_processes
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.cli.scheme import load_policy, load_scheme

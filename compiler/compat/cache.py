@@ -1,8 +1,4 @@
-"""Shims for the private parts of JAX's persistent cache of compiled programs.
-
-Like `compat.py`, this is a file to check when upgrading JAX, and it imports private
-modules inside the functions that need them.
-"""
+"""Shims for the private parts of JAX's persistent cache of compiled programs."""
 
 import functools
 import re
@@ -11,6 +7,13 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
+
+from diamond.compiler.compat.private import (
+    Fallback,
+    get_private,
+    needs_fallback,
+    set_private,
+)
 
 _COLLECTIVE = re.compile(r" (all-[a-z-]+|reduce-scatter|collective-[a-z-]+)\(")
 
@@ -22,10 +25,15 @@ def guard_cache() -> None:
     Once read from the cache, such a program no longer orders the collectives of a loop
     and those outside it. Devices then pair different ones, and overwrite memory.
     """
-    from jax._src import compilation_cache
+    if needs_fallback(Fallback.NO_CACHE):
+        from jax.experimental.compilation_cache import compilation_cache
 
-    cache: Any = compilation_cache
-    read = cache.get_executable_and_time
+        # Without the guard, even a cache that the user has set up is unsafe. JAX reads
+        # this setting only once, unless its cache is reset.
+        jax.config.update("jax_enable_compilation_cache", False)
+        compilation_cache.reset_cache()
+        return
+    read = get_private("get_executable_and_time")
 
     def read_if_safe(key: str, options: Any, backend: Any, *rest: Any) -> Any:
         executable, seconds = read(key, options, backend, *rest)
@@ -36,7 +44,7 @@ def guard_cache() -> None:
                 return None, None
         return executable, seconds
 
-    cache.get_executable_and_time = read_if_safe
+    set_private("get_executable_and_time", read_if_safe)
 
 
 def install_cache(
@@ -48,17 +56,17 @@ def install_cache(
         store: Has `get(key)`, which returns bytes or None, and `put(key, value)`.
         while_loading: Returns a context in which an entry is read and loaded.
     """
-    from jax._src import compilation_cache
-
     guard_cache()
-    cache: Any = compilation_cache
-    read = cache.get_executable_and_time
+    if needs_fallback(Fallback.NO_CACHE) or needs_fallback(Fallback.NO_OWN_CACHE):
+        return
+    read = get_private("get_executable_and_time")
 
     def read_in_context(*arguments: Any) -> Any:
         with while_loading():
             return read(*arguments)
 
-    cache.get_executable_and_time = read_in_context
-    cache._cache, cache._cache_initialized = store, True
+    set_private("get_executable_and_time", read_in_context)
+    set_private("_cache", store)
+    set_private("_cache_initialized", True)
     # A start compiles many small programs, which together take as long as the step.
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)

@@ -1,8 +1,4 @@
-"""Shims for the private JAX APIs by which processes find and reach each other.
-
-Like `compat.py`, this is a file to check when upgrading JAX, and it imports private
-modules inside the functions that need them.
-"""
+"""Shims for the private JAX APIs by which processes find and reach each other."""
 
 import os
 from collections.abc import Sequence
@@ -11,31 +7,31 @@ from typing import Any
 import jax
 from jax.sharding import NamedSharding
 
+from diamond.compiler.compat.private import (
+    Fallback,
+    get_private,
+    needs_fallback,
+)
+
 
 def count_tpu_chips() -> int:
     """Returns the number of TPU chips in this machine, without taking any of them."""
-    from jax._src import hardware_utils
-
-    return int(hardware_utils.num_available_tpu_chips_and_device_id()[0])
+    return int(get_private("num_available_tpu_chips_and_device_id")()[0])
 
 
 def has_gpu() -> bool:
     """Returns whether this machine has a GPU, without starting its driver."""
-    from jax._src import hardware_utils
-
-    has_nvidia_gpu = hardware_utils.has_visible_nvidia_gpu()
-    return bool(has_nvidia_gpu or hardware_utils.num_available_amd_gpus(stop_at=1))
+    has_nvidia_gpu = get_private("has_visible_nvidia_gpu")()
+    return bool(has_nvidia_gpu or get_private("num_available_amd_gpus")(stop_at=1))
 
 
 def count_tpu_hosts() -> int:
     """Returns the number of hosts in this machine's Cloud TPU pod, or 0 outside one."""
-    from jax._src import clusters
-
     # These classes are JAX's detectors of TPU pods. Neither asks the cloud's metadata
     # server unless this machine has TPU chips, so the check is quick on other machines.
-    for pod in (clusters.GkeTpuCluster, clusters.GceTpuCluster):
+    for pod in (get_private("GkeTpuCluster"), get_private("GceTpuCluster")):
         if pod.is_env_present():
-            return pod.get_process_count()
+            return int(pod.get_process_count())
     return 0
 
 
@@ -59,9 +55,7 @@ def find_processes(
     Raises:
         ValueError: If a missing setting cannot be detected.
     """
-    from jax._src import clusters
-
-    detect = clusters.ClusterEnv.auto_detect_unset_distributed_params
+    detect = get_private("ClusterEnv.auto_detect_unset_distributed_params")
     address = coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS")
     # The empty list skips detection of local device IDs, which are not needed here.
     address, num_processes, rank, _ = detect(
@@ -78,19 +72,18 @@ def get_coordination_client() -> Any:
     Raises:
         RuntimeError: If `jax.distributed.initialize` has not been called.
     """
-    from jax._src import distributed
-
-    if distributed.global_state.client is None:
+    if (client := get_private("global_state.client")) is None:
         raise RuntimeError("jax.distributed is not initialized")
-    return distributed.global_state.client
+    return client
 
 
 def get_process_index_and_count() -> tuple[int, int]:
     """Returns the process index and process count without initializing a backend."""
-    from jax._src import distributed
-
-    state = distributed.global_state
-    return state.process_id, state.num_processes
+    # A process that is alone needs no private name.
+    if not jax.distributed.is_initialized():
+        return 0, 1
+    index = get_private("global_state.process_id")
+    return index, get_private("global_state.num_processes")
 
 
 def bind_cpu_collectives(ip: str) -> None:
@@ -100,15 +93,15 @@ def bind_cpu_collectives(ip: str) -> None:
     resolves to, which other hosts may be unable to reach. Call this after
     `jax.distributed.initialize` and before the first use of a device.
     """
-    from jax._src import xla_bridge
-    from jax._src.lib import _jax  # type: ignore[attr-defined]
     from jax.extend import backend
 
+    # JAX would report an error inside the factory as a failure of its backend.
+    make_gloo = get_private("_jax.make_gloo_tcp_collectives")
+    make_cpu_client = get_private("make_cpu_client")
+
     def make_client() -> Any:
-        gloo = _jax.make_gloo_tcp_collectives(
-            distributed_client=get_coordination_client(), hostname=ip
-        )
-        return xla_bridge.make_cpu_client(collectives=gloo)
+        gloo = make_gloo(distributed_client=get_coordination_client(), hostname=ip)
+        return make_cpu_client(collectives=gloo)
 
     # JAX has no setting for the address, so replace its CPU client factory.
     backend.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
@@ -124,9 +117,13 @@ def copy_within_process(
     array, it would treat the copy as a transfer between processes. Given one shard at a
     time, it would spend several times as long in Python as the copy takes.
     """
-    from jax._src.interpreters import pxla
-
+    if needs_fallback(Fallback.COPY_BY_SHARD):
+        pairs = zip(array.addressable_shards, devices, strict=True)
+        shards = [jax.device_put(shard.data, device) for shard, device in pairs]
+        return jax.make_array_from_single_device_arrays(array.shape, sharding, shards)
     source: Any = array
-    copy = pxla.batched_device_put(source.aval, sharding, source._arrays, devices)
+    copy = get_private("batched_device_put")(
+        source.aval, sharding, source._arrays, devices
+    )
     assert isinstance(copy, jax.Array)
     return copy

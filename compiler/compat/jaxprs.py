@@ -1,0 +1,117 @@
+"""Walks and evaluates jaxprs, whose form differs between JAX 0.10 and 0.12."""
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, cast
+
+import jax
+from jax.extend import core
+from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
+
+# JAX 0.12 merges `ClosedJaxpr` into `Jaxpr` and is phasing out the old name.
+JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr, getattr(core, "ClosedJaxpr", core.Jaxpr))
+
+
+def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
+    """Yields an equation's sub-jaxprs, such as a `scan` body or `cond` branches.
+
+    Custom differentiation rules are not included.
+    """
+    for value in equation.params.values():
+        candidates = value if isinstance(value, tuple | list) else (value,)
+        for candidate in candidates:
+            if isinstance(candidate, JAXPR_TYPES):
+                yield unwrap_jaxpr(candidate)
+
+
+def iter_equations(jaxpr: core.Jaxpr) -> Iterator[core.JaxprEqn]:
+    """Yields each equation, followed by those of its sub-jaxprs."""
+    for equation in jaxpr.eqns:
+        yield equation
+        for inner in iter_inner_jaxprs(equation):
+            yield from iter_equations(inner)
+
+
+def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
+    """Returns the `Jaxpr` inside a `ClosedJaxpr`, or a `Jaxpr` itself."""
+    return cast(core.Jaxpr, getattr(jaxpr, "jaxpr", jaxpr))
+
+
+def is_var(atom: Any) -> bool:
+    """Returns whether an operand in a jaxpr is a variable, and no literal."""
+    return not isinstance(atom, core.Literal)
+
+
+def read_atom(atom: Any, values: Mapping[Any, Any]) -> Any:
+    """Returns the value of an operand, given those of the variables."""
+    return values[atom] if is_var(atom) else atom.val
+
+
+def run_jaxpr(
+    jaxpr: core.Jaxpr,
+    arguments: Sequence[Any],
+    should_inline: Callable[[core.JaxprEqn], bool] = lambda equation: False,
+) -> Sequence[Any]:
+    """Evaluates a jaxpr under the current mesh.
+
+    JAX's built-in evaluator would restore the mesh that was active during tracing.
+
+    Args:
+        jaxpr: The jaxpr.
+        arguments: One value per constant variable, then one per input variable.
+        should_inline: Selects the `jit` calls whose bodies are evaluated in place.
+
+    Returns:
+        One value per output variable.
+    """
+    values = dict(zip([*jaxpr.constvars, *jaxpr.invars], arguments, strict=True))
+    run_equations(jaxpr.eqns, values, should_inline)
+    return [read_atom(atom, values) for atom in jaxpr.outvars]
+
+
+def run_equations(
+    equations: Iterable[core.JaxprEqn],
+    values: dict[Any, Any],
+    should_inline: Callable[[core.JaxprEqn], bool] = lambda equation: False,
+) -> None:
+    """Interprets equations, reading and writing the `values` of their variables."""
+    for equation in equations:
+        inputs = [read_atom(atom, values) for atom in equation.invars]
+        # `bind` drops the named scopes, which identify collectives.
+        scope = str(equation.source_info.name_stack)
+        with jax.named_scope(scope) if scope else contextlib.nullcontext():
+            if should_inline(equation):
+                body = equation.params["jaxpr"]
+                results = run_jaxpr(body.jaxpr, [*body.consts, *inputs], should_inline)
+            else:
+                params = equation.primitive.get_bind_params(equation.params)
+                results = equation.primitive.bind(*inputs, **params)
+        if not equation.primitive.multiple_results:
+            results = [results]
+        values.update(zip(equation.outvars, results, strict=True))
+
+
+def inline_marked_calls(traced: Any) -> Any:
+    """Inlines the calls of `jit(inline=True)` in a result of `jax.make_jaxpr`.
+
+    JAX 0.10 does so while tracing, and 0.12 only while lowering.
+    """
+
+    def is_marked(equation: core.JaxprEqn) -> bool:
+        return getattr(equation.params.get("inline"), "name", None) == "JAX_LATE"
+
+    def run(*arguments: jax.Array) -> Sequence[jax.Array]:
+        return run_jaxpr(traced.jaxpr, [*traced.consts, *arguments], is_marked)
+
+    if not any(map(is_marked, traced.jaxpr.eqns)):
+        return traced
+    return jax.make_jaxpr(run)(*traced.in_avals)
+
+
+def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
+    """Returns `(num_consts, num_carry)` from the params of a `scan` equation."""
+    if "ft_in" not in params:
+        return params["num_consts"], params["num_carry"]
+    # JAX 0.12 stores trees of constants, carries and scanned inputs instead of counts.
+    consts, carry, _ = params["ft_in"].unpack()
+    return len(consts), len(carry)
