@@ -25,7 +25,9 @@ from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory
 from diamond.runtime.training.backends import MeshEngine
+from diamond.runtime.training.saving.restore import Place, restore
 from diamond.runtime.training.saving.run_store import open_store
+from diamond.runtime.training.saving.start import recall_start
 from diamond.runtime.training.schedule import is_archive_due
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
@@ -96,15 +98,17 @@ class Job:
         return self.session.plan.wire_bytes()
 
     def find_start(self) -> tuple[int, int]:
-        """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.
-
-        Raises:
-            SetupError: If the checkpoint was trained with a different scheme or data.
-        """
+        """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one."""
         step = self.store.checkpoints.latest_step()
-        saved, _ = self.store.compare(step)
+        saved = self.store.read_meta(step)
         # Checkpoints of the mesh engine store no clock, since it equals the step there.
         return step or 0, saved.get("clock", step or 0)
+
+    def restore(self, step: int, place: Place) -> State:
+        """Returns a host's state at a saved step, or its initial one for step 0."""
+        start = recall_start(self.store, step or None)
+        state: State = restore(start, self.store.checkpoints, place)
+        return state
 
     def save(
         self,
@@ -140,8 +144,11 @@ class Job:
         self.store.wait()
 
     def make_meta(self, step: int, left_out: Sequence[int]) -> dict[str, Any]:
-        """Returns a checkpoint's record of the skipped batches, and of `archive`."""
+        """Returns a checkpoint's record of the run's history, and of `archive`."""
+        # Any member may save, so the history passes from one checkpoint to the next.
+        start = recall_start(self.store, self.store.checkpoints.find_readable(step))
         meta = SkippedBatches(tuple(left_out)).to_meta()
+        meta |= start.make_meta(step, self.batch_size)
         every = self.session.scheme.train.archive
         is_archived = is_archive_due(self.store.checkpoints.all_steps(), step, every)
         return {**meta, ARCHIVED: True} if is_archived else meta

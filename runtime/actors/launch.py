@@ -8,12 +8,11 @@ the logs. See docs/guides/actors.md for the user-facing behavior.
 """
 
 import contextlib
-import math
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
-
-import jax
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
@@ -21,7 +20,6 @@ from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.check import check_scheme, check_stages
 from diamond.runtime.actors.event_loop import run_event_loop
-from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.journal import Journal, open_journal
 from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
@@ -30,17 +28,17 @@ from diamond.runtime.actors.stages.job import (
     describe_stages,
 )
 from diamond.runtime.actors.transports.interface import Transport
+from diamond.runtime.assembly.homes import open_origin
 from diamond.runtime.assembly.preflight import check_sites, preflight
 from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
-from diamond.runtime.checkpoints.identity import note_changes
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saving.hosts import start_hosts
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
@@ -58,6 +56,8 @@ def launch_islands(
     max_restarts: int,
     log: MetricsCallback | None = None,
     hosted: HostedPipeline | None = None,
+    may_change: bool = False,
+    branch_from: str | Path | None = None,
 ) -> tuple[TrainingResult, IslandCounts, dict[str, float]]:
     """Trains a scheme to completion, resuming from the latest checkpoint if any.
 
@@ -74,6 +74,8 @@ def launch_islands(
         max_restarts: How many times all members may be lost without any progress.
         log: Receives the numbers of each record of metrics.
         hosted: The scheme's pipeline, if each of its stages is to be a member.
+        may_change: Whether to accept a checkpoint with different settings.
+        branch_from: A checkpoint of another run to start from, if `run_dir` has none.
 
     Returns:
         The result, the counts of rounds and losses, and the plan's bytes per step.
@@ -84,9 +86,10 @@ def launch_islands(
         RunError: If members keep failing without progress.
         RunInterruptedError: If a signal stopped the run before its last step.
     """
+    checkpoint, origin = open_origin(branch_from, run_dir, progress.note)
     # Opening the session here reports problems with data, model or checkpoint once,
     # before any member starts. It stays on the CPU to leave the GPUs to the members.
-    options: Any = {"force_virtual": True, "note": progress.note, "run_dir": run_dir}
+    options: Any = {"force_virtual": True, "note": progress.note, "run_dir": origin}
     if hosted:
         check_stages(hosted)
         session = open_joined_session(hosted, root, **options)
@@ -104,26 +107,12 @@ def launch_islands(
         job = open_job(session, hosted, run, progress.note)
         # For stages, this plans each one, and so raises their errors before any starts.
         wire_bytes = job.count_wire_bytes()
-        saved, _ = job.store.recover()
-        pin_pretrained(session, run, progress.note, has_members=True)
-        start_step = job.store.latest_step or 0
-        if saved:
-            note_changes(saved, job.store.meta, progress.note)
-        if start_step < scheme.train.steps:
-            job.store.checkpoints.check_free_space(_estimate_state(job))
-        # A last round may go past the length, so only a shortened run is meant.
-        if min(start_step, saved.get("steps", 0)) > scheme.train.steps:
-            warning = as_warning(
-                f"{run.path} is already at step {start_step:,}, beyond the "
-                f"{scheme.train.steps:,} steps of the scheme"
-            )
-            progress.note(warning)
-        if start_step >= scheme.train.steps:
-            progress.note(
-                f"evaluating step {start_step:,}; raise `train.steps` to continue"
-            )
-        elif start_step > 0:
-            progress.note(f"resuming from step {start_step:,}")
+        accepted: Any = {"may_change": may_change, "branch_from": checkpoint}
+        schedule = replace(make_schedule(scheme.train), **accepted)
+        pin = partial(
+            pin_pretrained, session, run, progress.note, checkpoint, has_members=True
+        )
+        start = start_hosts(session, job.store, schedule, progress.note, pin)
         journal = stack.enter_context(
             open_journal(
                 run,
@@ -135,6 +124,7 @@ def launch_islands(
                 hosted=hosted,
             )
         )
+        start.log_changes(journal.metrics_log)
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
         source: dict[str, Any] = {
@@ -148,10 +138,10 @@ def launch_islands(
                 progress.note(line)
         log_event("started", members=num_members, least=min_members, **source)
         controller = RunController(
-            make_schedule(scheme.train),
+            schedule,
             journal.metrics_log.evaluations,
             job.store.saved_steps,
-            SkippedBatches.from_meta(saved),
+            SkippedBatches.from_meta(start.saved),
         )
         coordinator = make_coordinator(
             job, min_members, job.find_start, log_event, controller
@@ -174,20 +164,6 @@ def launch_islands(
             signals[0],
         )
     return *collect_result(journal, run, scheme.train), wire_bytes
-
-
-def _estimate_state(job: Job) -> Any:
-    """Returns the shapes of a checkpoint's parameters and optimizer state.
-
-    The states of exchanges are left out, since only a member's program knows them.
-    """
-    task, axes = job.session.task, job.session.plan.axes
-    params = jax.eval_shape(task.init, jax.random.key(0))
-    state = {"params": params, "optimizer": jax.eval_shape(task.optimizer.init, params)}
-    copies = 1 if job.has_server else math.prod(a.size for a in axes if a.is_loose)
-    return jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct((copies, *x.shape), x.dtype), state
-    )
 
 
 def _should_stop(signals: Sequence[int], journal: Journal) -> bool:

@@ -8,18 +8,56 @@ import contextlib
 import os
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from diamond.runtime.checkpoints import manifest
-from diamond.runtime.failures import Failure, wrap_os_errors
+from diamond.runtime.checkpoints import frozen, manifest
+from diamond.runtime.failures import Failure, SetupError, wrap_os_errors
 from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import (
+    RunDirectory,
+    format_step_name,
+    split_checkpoint,
+)
 
 # The suffix is not `.backup`, which a user may well have given to a copy of their own.
 _BACKUP_SUFFIX = ".being-replaced"
 
 
+def copy_checkpoint(checkpoint: Path, run: RunDirectory, **meta: Any) -> None:
+    """Gives a new run the checkpoint from which it branches, with `meta` added to it.
+
+    Raises:
+        SetupError: If the checkpoint is gone, or its files cannot be copied.
+    """
+    origin_dir, step = split_checkpoint(checkpoint)
+    origin = RunDirectory(origin_dir)
+    if step not in (steps := origin.list_saved_steps()):
+        raise SetupError(f"{checkpoint} is gone: branch from another checkpoint")
+    saved = manifest.read_manifest(checkpoint)
+    with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
+        # The checksums are those of the data that the origin read last, which may have
+        # changed since this checkpoint.
+        latest = origin.checkpoints / format_step_name(max(steps))
+        fields = manifest.read_manifest(latest).meta.get("fields")
+        if origin.blocks.exists() and fields == saved.meta.get("fields"):
+            shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
+        # Frozen weights, such as the base under LoRA, lie beside the step's folder.
+        if name := frozen.read_reference(saved).directory:
+            share_folder(origin.checkpoints / name, run.checkpoints / name)
+        target = run.checkpoints / checkpoint.name
+        _share_arrays(checkpoint, target)
+        manifest.write_manifest(replace(saved, meta=saved.meta | meta), target)
+
+
 def share_folder(source: Path, target: Path) -> None:
     """Copies a checkpoint's folder, replacing what an interrupted copy has left."""
+    _share_arrays(source, target)
+    files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
+
+
+def _share_arrays(source: Path, target: Path) -> None:
     shutil.rmtree(target, ignore_errors=True)
     # The manifest comes last, since a folder counts as complete once it has that file.
     all_but_manifest = shutil.ignore_patterns(manifest.NAME)
@@ -27,7 +65,6 @@ def share_folder(source: Path, target: Path) -> None:
     # A power cut must not leave a complete folder whose files were never written.
     for folder, _, _ in os.walk(target):
         manifest.fsync_directory(Path(folder))
-    files.write_atomic(target, manifest.NAME, (source / manifest.NAME).read_bytes())
 
 
 @contextlib.contextmanager

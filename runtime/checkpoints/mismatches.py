@@ -46,10 +46,13 @@ def make_mismatch_error(saved: Records, abstract: Any) -> SetupError:
     return SetupError("\n".join([title, *truncate_lines(lines)]))
 
 
-def check_part(saved: Records, abstract: Any, replica: int | None) -> None:
+def check_part(
+    saved: Records, abstract: Any, replica: int | None, given: Arrays
+) -> None:
     """Raises `SetupError` unless the checkpoint has every array of `abstract`.
 
     With `replica`, an array whose first dim is 1 also matches one that has that row.
+    The arrays that are `given` need not be there.
     """
     shapes = {leaf.name: leaf.shape for leaf in leaves.record_leaves(abstract)}
     needed = tuple(leaf for leaf in saved if leaf.name in shapes)
@@ -66,7 +69,7 @@ def check_part(saved: Records, abstract: Any, replica: int | None) -> None:
                     f"{replica} cannot be read: resume with {count} replicas"
                 )
         needed = resize_records(needed, abstract, set(counts))
-    if find_mismatches(needed, abstract):
+    if find_mismatches(needed, abstract) - given.keys():
         raise make_mismatch_error(needed, abstract)
 
 

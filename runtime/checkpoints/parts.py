@@ -50,6 +50,9 @@ class PartStore(CheckpointStore):
         per_replica: Collection[str],
     ) -> None:
         super().__init__(directory, peers=peers)
+        # The processes of a run in a bucket also share one directory, the launcher's
+        # copy, whereas each process of a mesh has a copy of its own.
+        self._peers = peers
         self._frozen = frozen.FrozenWeights(frozen_tensors, ALONE)
         self._num_replicas, self._per_replica = num_replicas, per_replica
 

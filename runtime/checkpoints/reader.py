@@ -14,7 +14,7 @@ layout than the state to restore (`stacks.py`).
 
 import contextlib
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +48,6 @@ from diamond.runtime.checkpoints.mismatches import (
     select_targets,
 )
 from diamond.runtime.checkpoints.regions import RegionReader
-from diamond.runtime.checkpoints.reshard import get_state_prefix
 from diamond.runtime.failures import (
     RunError,
 )
@@ -58,9 +57,6 @@ from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import format_step_name, parse_step_name
 from diamond.runtime.storage.visibility import refresh
-
-# Subtrees of the state that may be reinitialized when the configuration changes.
-RESETTABLE_PREFIXES = ("rules/", "mixers/", "average/")
 
 
 class CheckpointReader:
@@ -141,21 +137,45 @@ class CheckpointReader:
                 entries.append([step, self.metadata(step).get(key)])
         return entries
 
+    def find_readable(self, last: int) -> int | None:
+        """Returns the newest step up to `last` whose manifest is intact, if any."""
+        for step in reversed(self.all_steps()):
+            with contextlib.suppress(CorruptCheckpointError):
+                if step <= last:
+                    self.metadata(step)
+                    return step
+        return None
+
     def matches(self, step: int, abstract: Any) -> bool:
         """Returns whether `step` has the arrays that `restore` would need."""
-        return not find_mismatches(self._read_records(step, abstract), abstract)
+        return not find_mismatches(self.read_records(step, abstract), abstract)
+
+    def read_records(self, step: int, abstract: Any) -> Records:
+        """Describes a step's arrays, in the layout of `abstract` if there is one."""
+        if abstract is not None and (regions := self._open_rearranged(step, abstract)):
+            return regions.records
+        return manifest.read_manifest(self.path(step)).leaves
+
+    def open_separate(self, step: int) -> RegionReader:
+        """Opens a step with separate blocks, whether or not it has them in stacks."""
+        saved = manifest.read_manifest(self.path(step))
+        stacking = stacks.read_stacking(saved.meta, self.directory.parent)
+        views = stacks.view_separate(saved.leaves, stacking)
+        return RegionReader(self.path(step), frozen.read_reference(saved), views)
 
     def moves_blocks(self, step: int, abstract: Any) -> bool:
         """Returns whether `step` has its blocks in another layout than `abstract`."""
         return self._open_rearranged(step, abstract) is not None
 
-    def restore(self, step: int, abstract: Any) -> Any:
+    def restore(self, step: int, abstract: Any, given: Arrays | None = None) -> Any:
         """Restores the state saved at `step`.
 
         Args:
             step: A saved step, e.g. from `latest_step`.
             abstract: A pytree of arrays or `jax.ShapeDtypeStruct`s with the structure,
                 shapes, dtypes and shardings of the result.
+            given: Arrays to use in place of the saved ones, by name. These need not
+                match the checkpoint, and None drops a saved array.
 
         Raises:
             CorruptCheckpointError: If a file fails verification.
@@ -163,11 +183,17 @@ class CheckpointReader:
                 `jax_enable_x64` is off.
         """
         saved = self._verify_collectively(step, abstract)
-        arrays, _ = self._load_for_conversion(step, saved, abstract, set())
-        return leaves.from_arrays(abstract, arrays)
+        given = given or {}
+        arrays, _ = self._load_for_conversion(step, saved, abstract, set(given))
+        return leaves.from_arrays(abstract, arrays | given)
 
     def restore_part(
-        self, step: int, abstract: Any, *, replica: int | None = None
+        self,
+        step: int,
+        abstract: Any,
+        given: Arrays | None = None,
+        *,
+        replica: int | None = None,
     ) -> Any:
         """Restores only some of a step's arrays, such as those of one pipeline stage.
 
@@ -180,23 +206,27 @@ class CheckpointReader:
             abstract: As for `restore`, but with separate blocks under their numbers in
                 the whole model, and with any arrays left out. A checkpoint with stacks
                 offers no state of rules and codecs.
+            given: As for `restore`.
             replica: The replica to read. An array of `abstract` whose first dim is 1
                 then gets this row of a saved array whose first dim is longer.
 
         Raises:
             SetupError: If an array is missing, or has another type or shape.
         """
-        saved = manifest.read_manifest(self.path(step))
-        stacking = stacks.read_stacking(saved.meta, self.directory.parent)
-        views = stacks.view_separate(saved.leaves, stacking)
-        regions = RegionReader(self.path(step), frozen.read_reference(saved), views)
-        check_part(regions.records, abstract, replica)
+        regions = self.open_separate(step)
+        given = given or {}
+        check_part(regions.records, abstract, replica, given)
+        targets = {
+            k: x for k, x in leaves.to_targets(abstract).items() if k not in given
+        }
         with _wrap_read_errors(step):
-            arrays = regions.load(leaves.to_targets(abstract), replica)
+            arrays = regions.load(targets, replica)
         check_precision(regions.records, arrays)
-        return leaves.from_arrays(abstract, arrays)
+        return leaves.from_arrays(abstract, arrays | given)
 
-    def restore_resized(self, step: int, abstract: Any, axis: str) -> Any:
+    def restore_resized(
+        self, step: int, abstract: Any, axis: str, given: Arrays | None = None
+    ) -> Any:
         """Like `restore`, for a new replica count along the outermost mesh `axis`.
 
         Per-replica arrays are loaded in full on every host and merged as described in
@@ -213,13 +243,15 @@ class CheckpointReader:
             regions.frozen_names if regions else self._read_reference(step).leaves
         )
         saved, names = resize_records(saved, abstract, shared), names - shared
+        given = given or {}
+        names.update(given)
         arrays, host_arrays = self._load_for_conversion(step, saved, abstract, names)
-        targets = select_targets(abstract, names)
+        targets = select_targets(abstract, names - given.keys())
         try:
             arrays |= resize.resize_arrays(host_arrays, targets, residuals)
         except resize.ResizeError as error:
             raise make_mismatch_error(saved, abstract) from error
-        return leaves.from_arrays(abstract, arrays)
+        return leaves.from_arrays(abstract, arrays | given)
 
     def restore_resharded(
         self, step: int, abstract: Any, old_plan: Plan, new_plan: Plan
@@ -250,39 +282,6 @@ class CheckpointReader:
             arrays[name] = put_global_array(array, target.shape, target.sharding)
         return leaves.from_arrays(abstract, arrays)
 
-    def restore_changed(
-        self, step: int, abstract: Any, initial: Mapping[str, Any]
-    ) -> tuple[Any, set[str]]:
-        """Like `restore`, for a run whose training configuration has changed.
-
-        Parameters and optimizer state must still match, apart from step counters. A
-        mismatched subtree under `RESETTABLE_PREFIXES` is instead taken from `initial`,
-        which maps paths to newly initialized arrays.
-
-        Returns:
-            The state, and the prefixes of the reset subtrees, e.g. `rules/site.0`.
-        """
-        saved = self._verify_collectively(step, abstract)
-        reset_prefixes, counters = set(), set()
-        for name in find_mismatches(saved, abstract):
-            if name.startswith(RESETTABLE_PREFIXES):
-                reset_prefixes.add(get_state_prefix(name))
-            elif name.endswith("/count"):  # An optax schedule was added or removed.
-                counters.add(name)
-        names = counters.union(
-            name
-            for name in collect_names(saved, abstract)
-            if get_state_prefix(name) in reset_prefixes
-        )
-        arrays, _ = self._load_for_conversion(step, saved, abstract, names)
-        for name, target in select_targets(abstract, names).items():
-            if name in counters:  # A new schedule starts at the current step.
-                count = np.full(target.shape, step, target.dtype)
-                arrays[name] = put_global_array(count, count.shape, target.sharding)
-            else:
-                arrays[name] = initial[name]
-        return leaves.from_arrays(abstract, arrays), reset_prefixes
-
     def load_arrays(self, step: int, prefixes: tuple[str, ...]) -> Arrays:
         """Loads the arrays under path `prefixes`, e.g. `("params/",)`, to the host."""
         saved = [x for x in self._verify_collectively(step) if 0 not in x.shape]
@@ -294,20 +293,25 @@ class CheckpointReader:
         arrays = self._load(step, targets)
         return {name: x for name, x in arrays.items() if name.startswith(prefixes)}
 
+    def verify(self, step: int) -> None:
+        """Fetches a step from any bucket, and raises an error unless it is intact."""
+        saved = manifest.read_manifest(self.path(step))
+        if saved.step != step:
+            raise CorruptCheckpointError(f"{self.path(step)}: holds step {saved.step}")
+        self._fetch(self.path(step))
+        manifest.check_files(saved, self.path(step))
+        if name := frozen.read_reference(saved).directory:
+            self._fetch(self.directory / name)
+            frozen.verify(self.directory / name)
+
     def _verify_collectively(self, step: int, abstract: Any = None) -> Records:
-        """Waits for rank 0 to verify a step, and then calls `_read_records`."""
-        self._peers.run_on_first(lambda: self._verify(step))
+        """Waits for rank 0 to verify a step, and then calls `read_records`."""
+        self._peers.run_on_first(lambda: self.verify(step))
         if self._peers.rank:  # This host may remember the step as missing.
             manifest.wait_for_files(self.path(step))
             if name := self._read_reference(step).directory:
                 manifest.wait_for_files(self.directory / name)
-        return self._read_records(step, abstract)
-
-    def _read_records(self, step: int, abstract: Any) -> Records:
-        """Describes a step's arrays, in the layout of `abstract` if there is one."""
-        if abstract is not None and (regions := self._open_rearranged(step, abstract)):
-            return regions.records
-        return manifest.read_manifest(self.path(step)).leaves
+        return self.read_records(step, abstract)
 
     def _open_rearranged(self, step: int, abstract: Any) -> RegionReader | None:
         """Opens a step in the layout of `abstract`, unless it was saved in that one."""
@@ -401,7 +405,7 @@ class CheckpointReader:
                 break
             newest = max(steps)
             try:
-                self._verify(newest)
+                self.verify(newest)
             except CorruptCheckpointError as error:
                 if self._is_complete(newest):  # Otherwise a live run just deleted it.
                     corrupt_steps.add(newest)
@@ -415,16 +419,6 @@ class CheckpointReader:
         if corrupt_steps:
             raise RunError(f"every checkpoint in {self.directory} is corrupt")
         return None
-
-    def _verify(self, step: int) -> None:
-        saved = manifest.read_manifest(self.path(step))
-        if saved.step != step:
-            raise CorruptCheckpointError(f"{self.path(step)}: holds step {saved.step}")
-        self._fetch(self.path(step))
-        manifest.check_files(saved, self.path(step))
-        if name := frozen.read_reference(saved).directory:
-            self._fetch(self.directory / name)
-            frozen.verify(self.directory / name)
 
     def _fetch(self, path: Path) -> None:
         with contextlib.suppress(CorruptCheckpointError):  # The caller reports it.

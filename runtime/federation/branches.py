@@ -6,7 +6,6 @@ site its own checkpoint. The branch then goes on as a resumed run does. A site's
 has to name the checkpoint, so a coordinator cannot reach into a site's other runs.
 """
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,9 +13,8 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.runtime.checkpoints import frozen, manifest
-from diamond.runtime.checkpoints.copies import share_folder
-from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.checkpoints import manifest
+from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.storage.run_layout import (
@@ -104,19 +102,6 @@ def find_resumed_run(
     return run_dir if record.saved else None
 
 
-def _find_origin(checkpoint: Path) -> RunDirectory:
-    """Returns the run of a site's checkpoint, or raises `SetupError` if it has none."""
-    origin_dir, step = split_checkpoint(checkpoint)
-    origin = RunDirectory(origin_dir)
-    if step not in origin.list_saved_steps():
-        raise SetupError(
-            f"{checkpoint} is no checkpoint at this site: name "
-            "RUN/checkpoints/step-NNNNNNNN, which `diamondc status` lists. "
-            f"{_WITHOUT_IT}"
-        )
-    return origin
-
-
 def check_origin(checkpoint: Path, wanted: list[Any] | None) -> None:
     """Raises `SetupError` unless a site and the coordinator start from one checkpoint.
 
@@ -129,30 +114,16 @@ def check_origin(checkpoint: Path, wanted: list[Any] | None) -> None:
             "the coordinator's run is no branch: omit --branch-from, or have it served "
             "with that option in a new directory"
         )
-    _find_origin(checkpoint)
+    origin_dir, step = split_checkpoint(checkpoint)
+    if step not in RunDirectory(origin_dir).list_saved_steps():
+        raise SetupError(
+            f"{checkpoint} is no checkpoint at this site: name "
+            "RUN/checkpoints/step-NNNNNNNN, which `diamondc status` lists. "
+            f"{_WITHOUT_IT}"
+        )
     saved = manifest.read_manifest(checkpoint)
     if [saved.step, saved.meta.get(HISTORY)] != wanted:
         raise SetupError(
             f"the coordinator branches from another checkpoint than {checkpoint}: name "
             f"that of the same run and step. {_WITHOUT_IT}"
         )
-
-
-def copy_checkpoint(checkpoint: Path, run: RunDirectory) -> None:
-    """Gives a site's new run directory the checkpoint from which the branch starts.
-
-    Raises:
-        SetupError: If the checkpoint is gone, or its files cannot be copied.
-    """
-    origin, saved = _find_origin(checkpoint), manifest.read_manifest(checkpoint)
-    with wrap_os_errors(f"{checkpoint} cannot be copied to {run.path}"):
-        # The checksums are those of the data that the origin read last, which may have
-        # changed since this checkpoint.
-        latest = origin.checkpoints / format_step_name(max(origin.list_saved_steps()))
-        fields = manifest.read_manifest(latest).meta.get("fields")
-        if origin.blocks.exists() and fields == saved.meta.get("fields"):
-            shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
-        # Frozen weights, such as the base under LoRA, lie beside the step's folder.
-        frozen_name = frozen.read_reference(saved).directory
-        for name in filter(None, [frozen_name, checkpoint.name]):
-            share_folder(origin.checkpoints / name, run.checkpoints / name)

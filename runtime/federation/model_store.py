@@ -7,12 +7,14 @@ all sites. Only a common model can be the result of the run.
 """
 
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
+from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
@@ -20,10 +22,13 @@ from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.federation.coordinator.growth import resize_meta
+from diamond.runtime.federation.coordinator.growth import check_changes, resize_meta
 from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import ARCHIVED, DISCLOSURES, RunDirectory
-from diamond.runtime.training.saving.run_store import WAY_OUT, open_store
+from diamond.runtime.system.notes import NoteFn
+from diamond.runtime.training.saving.restore import ProgramPlace, ReplicaPlace, restore
+from diamond.runtime.training.saving.run_store import WAY_OUT, RunStore, open_store
+from diamond.runtime.training.saving.start import Start, recall_start
 from diamond.runtime.training.schedule import is_archive_due
 
 # These are keys in a checkpoint's metadata.
@@ -37,29 +42,25 @@ def is_untrained(checkpoints: CheckpointReader) -> bool:
     return len(histories) == len(checkpoints.all_steps()) and not any(histories)
 
 
-class ModelStore:
-    """Saves and restores the states of one site.
+class SiteStore:
+    """Saves and restores the states of one site, be it a whole replica or a stage.
 
-    The files have the layout of the mesh engine, as if the axis of the sites had size
-    1, so commands such as `predict` read them like any other checkpoint.
+    Args:
+        store: The site's checkpoints, with its present settings.
+        program: The program of the site's replica or stage.
+        scheme: The scheme, with any pipeline.
 
     Attributes:
         checkpoints: The underlying files.
     """
 
-    def __init__(
-        self,
-        study: Study,
-        run: RunDirectory,
-        note: Callable[[str], None],
-        disclosures: Sequence[str],
-    ) -> None:
-        self._study, self._program = study, study.island.program
-        copies.restore_backups(run.checkpoints)
-        self._store = open_store(study.session, run, note)
-        self._store.meta[DISCLOSURES] = disclosures
-        self._store.allow_non_finite_of(study.init())
-        self.checkpoints = self._store.checkpoints
+    def __init__(self, store: RunStore, program: Program, scheme: Scheme) -> None:
+        self._store, self.checkpoints = store, store.checkpoints
+        self._program, self._place = program, ReplicaPlace(program)
+        self._scheme = scheme
+        self._outdated_steps = set[int]()  # those from before a change of settings
+        copies.restore_backups(store.run.checkpoints)
+        store.allow_non_finite_of(self._place.init())
 
     def discard(self) -> None:
         """Deletes the checkpoints of a run that has gone back to its start."""
@@ -70,20 +71,20 @@ class ModelStore:
         """Deletes the checksums by which a resumed run would refuse changed data."""
         shutil.rmtree(self._store.run.blocks, ignore_errors=True)
 
-    def recover(self, may_have_other_data: bool = False) -> None:
+    def recover(self, may_have_other_data: bool = False) -> Start:
         """Cleans up after a crash, and checks the scheme, the data and the disk.
 
         With `may_have_other_data`, the coordinator has recorded that this site's files
         have changed, so a checkpoint that was trained on the former files is accepted.
         Other files are also accepted if the site has trained none of its checkpoints,
-        and has only received the run's model.
+        and has only received the run's model. Whether settings may change is for the
+        coordinator's user to say, and the site has agreed to them by now.
         """
         store = self._store
-        store.latest_step = self.checkpoints.recover(self._study.init)
-        if store.latest_step is not None:
-            saved = self.checkpoints.metadata(store.latest_step)
-            saved = identity.migrate_digests(saved, store.fingerprint)
-            saved = resize_meta(saved, self._study.session.scheme, store.run.path)
+        step = store.recover(self._place.init)
+        saved, changes = store.read_meta(step), []
+        if step is not None:
+            saved = resize_meta(saved, self._scheme, store.run.path)
             fields = saved.get("fields", {})
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
             updated |= store.fingerprint.digests
@@ -94,37 +95,43 @@ class ModelStore:
             if is_accepted:
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
-            if is_changed and has_private_files(self._study.session.scheme):
+            if is_changed and has_private_files(self._scheme):
                 way_out = "have the coordinator serve with more `steps` or --refit"
-            identity.check_identity(saved, store.meta | {"way_out": way_out})
+            check_changes(saved, store.meta, way_out)
+            changes = identity.check_identity(saved, store.meta, may_change=True)
             if is_accepted:
                 self._forget_checksums()
         store.load_checksums()
         self.checkpoints.check_free_space(self._program.abstract_state)
+        self._outdated_steps = store.saved_steps if changes else set()
+        return Start(step, saved, store.meta, changes, store.run.path)
 
     def list_histories(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint."""
         return self.checkpoints.list_metadata(HISTORY)
 
-    def restore(self, step: int) -> State:
-        """Returns the state of a saved step."""
-        state: State = self.checkpoints.restore(step, self._program.abstract_state)
+    def restore(self, step: int, *, skips_exchanges: bool = False) -> State:
+        """Returns the state of a saved step, or the initial one for step 0.
+
+        A caller that will not use the state's exchanges passes `skips_exchanges`.
+        It then does not matter whether the sites could change their rule at that step.
+        """
+        place = ProgramPlace(self._program) if skips_exchanges else self._place
+        start = recall_start(self._store, step or None)
+        state: State = restore(start, self.checkpoints, place)
         return state
 
-    def save(self, state: State, history: str | None, *, is_common: bool) -> None:
+    def save(
+        self, state: State, history: str | None, *, is_common: bool = False
+    ) -> None:
         """Saves a state, whose model is that of all sites if `is_common`."""
-        step, every = int(state.step), self._study.session.scheme.train.archive
+        step, every = int(state.step), self._scheme.train.archive
         self.checkpoints.discard_after(step)
         is_due = is_archive_due(self.checkpoints.all_steps(), step, every)
         self._write(state, history, is_common, is_archived=is_due)
 
     def _write(
-        self,
-        state: State,
-        history: str | None,
-        is_common: bool,
-        *,
-        is_archived: bool = False,
+        self, state: State, history: str | None, is_common: bool, *, is_archived: bool
     ) -> None:
         # A step that is kept for good remains so when it is written again.
         is_archived |= self._store.run.is_archived(step := int(state.step))
@@ -133,15 +140,34 @@ class ModelStore:
             self._store.save(state, **meta)
             self._store.wait()
 
+
+class ModelStore(SiteStore):
+    """The `SiteStore` of a whole replica, which also keeps the run's final model.
+
+    The files have the layout of the mesh engine, as if the axis of the sites had size
+    1, so commands such as `predict` read them like any other checkpoint.
+    """
+
+    def __init__(
+        self, study: Study, run: RunDirectory, note: NoteFn, disclosures: Sequence[str]
+    ) -> None:
+        store = open_store(study.session, run, note)
+        store.meta[DISCLOSURES] = disclosures
+        super().__init__(store, study.island.program, study.session.scheme)
+
     def update_scheme(self, state: State) -> None:
         """Saves a restored state again if the scheme has changed since it was saved.
 
         Commands such as `predict` read the scheme from the checkpoint, for example its
-        rule `keep` for choosing the best step.
+        rule `keep` for choosing the best step. After `--change`, a checkpoint keeps the
+        scheme with which it was trained.
         """
-        if not self._has_current_scheme(step := int(state.step)):
+        step = int(state.step)
+        if step not in self._outdated_steps and not self._has_current_scheme(step):
             meta = self.checkpoints.metadata(step)
-            self._write(state, meta.get(HISTORY), bool(meta.get(IS_COMMON)))
+            self._write(
+                state, meta.get(HISTORY), bool(meta.get(IS_COMMON)), is_archived=False
+            )
 
     def _has_current_scheme(self, step: int) -> bool:
         return bool(self._read_meta(step).get("scheme") == self._store.meta["scheme"])
@@ -161,7 +187,8 @@ class ModelStore:
         """Returns a step's model, or None unless `has_model`."""
         if not self.has_model(step):
             return None
-        return export_replica(self.restore(step), self._program.executables.frozen)
+        state = self.restore(step, skips_exchanges=True)
+        return export_replica(state, self._program.executables.frozen)
 
     def write_model(self, step: int, model: Sequence[Array], last_step: int) -> None:
         """Saves the final model as the checkpoint of `step`.
@@ -176,7 +203,7 @@ class ModelStore:
         `last_step` has the current scheme, in which case only those after `last_step`
         are. Nor is any deleted up to the last one that is kept for good.
         """
-        state = self._study.init()._replace(step=np.array(step, np.int32))
+        state = self._place.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)
         has_ended = self._has_current_scheme(last_step)
         steps = (x for x in self.checkpoints.all_steps() if x <= last_step)
@@ -185,4 +212,4 @@ class ModelStore:
             max([last_step if has_ended else step, *archived])
         )
         self.checkpoints.best_step = step
-        self._write(state, None, is_common=True)
+        self._write(state, None, is_common=True, is_archived=False)

@@ -68,6 +68,8 @@ class Record:
         archived: `[step, history]` of the checkpoints that the sites keep for good.
         origin: `[step, history]` of another run's checkpoint, if this run has branched
             from it.
+        former: `[step, meta]` for each `--change`, oldest first. The checkpoints up to
+            that step were trained under that description of the run.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -88,6 +90,7 @@ class Record:
     hosts: int | None = None
     archived: list[list[Any]] = field(default_factory=list)
     origin: list[Any] | None = None
+    former: list[list[Any]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         # A stored record of version 1 has no `scans`, so they are taken from
@@ -101,6 +104,7 @@ class Record:
         self.gathered, self.scans, self.marks = {}, {}, {}
         self.saved, self.left_out, self.result = [], [], None
         self.doubts, self.archived, self.origin = [], [], None
+        self.former = []
         self.num_restarts += 1
 
     def add_change(self, site: int, what: str) -> None:
@@ -146,6 +150,8 @@ class Record:
         """
         saved = [*(entry for entry in self.saved if entry[0] < step), [step, history]]
         self.archived = [entry for entry in self.archived if entry[0] < step]
+        # The run may have gone back to before a change, and keeps its new settings.
+        self.former = [[min(last, step - 1), meta] for last, meta in self.former]
         if is_archive_due([x for x, _ in saved], step, archive_every):
             self.archived.append([step, history])
         best = [entry for entry in saved[:-MAX_TO_KEEP] if entry[0] == best_step]
@@ -159,6 +165,10 @@ class Record:
     def advise_on_missing(self, usual: str) -> str:
         """Returns the way out for sites that lack the latest checkpoint."""
         return "join with --branch-from" if self.is_new_branch else usual
+
+    def find_meta(self, step: int) -> dict[str, Any]:
+        """Returns the description under which the checkpoint of `step` was trained."""
+        return next((meta for last, meta in self.former if step <= last), self.meta)
 
     def find_history(self, step: int) -> str | None:
         """Returns the history of the recorded checkpoint of `step`, if there is one."""

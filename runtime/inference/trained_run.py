@@ -50,8 +50,8 @@ from diamond.runtime.tasks.built_in import count_categories
 from diamond.runtime.tasks.user_code.user_parts import make_plugin_model
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
-from diamond.runtime.training.saving.restorer import measures_differently
 from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.training.saving.start import measures_differently
 from diamond.runtime.weights.safetensors import Tensors
 
 UserModel = nnx.Module | ModuleFactory

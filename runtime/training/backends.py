@@ -8,7 +8,7 @@ which the compiled program is tested. `engine.py` documents the methods of both.
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -123,32 +123,7 @@ class MeshEngine(Backend):
     def reset_exchanges(
         self, state: State, paths: set[str], *, may_average: bool = False
     ) -> State:
-        plan, executables = self.core.plan, self.core.executables
-        exchanges = [b for b in bind_exchanges(plan) if f"rules/{b.rule_key}" in paths]
-        for bound in exchanges:
-            if _are_replicas_equal(plan, state.params, bound.wire.axis):
-                continue
-            if may_average:
-                trained, frozen = executables.frozen.split(state.params)
-                dim = plan.loose_axes.index(bound.wire.axis)
-                trained = jax.tree.map(partial(_average_replicas, dim=dim), trained)
-                state = state._replace(params=executables.frozen.join(trained, frozen))
-            else:
-                raise SetupError(
-                    "cannot change `consistency` or `compression` at step "
-                    f"{state.step}, because the replicas over `{bound.wire.axis}` have "
-                    "different parameters: resume with the original setting up to a "
-                    "step at which they are averaged, or choose another output "
-                    "directory"
-                )
-        names = frozenset(bound.exchange.name for bound in exchanges)
-        arrays = executables.frozen.prepare_donation(state.arrays)
-        arrays = executables.start_agreements(arrays, names)
-        average, averager = state.average, executables.average
-        if averager is not None and any(p.startswith("average/") for p in paths):
-            average = averager.init(arrays.params)
-        arrays = arrays._replace(rules=state.rules | arrays.rules)
-        return State(state.step, *arrays, average)
+        return reset_exchanges(self.core, state, paths, may_average=may_average)
 
     def recount_bytes(self, state: State) -> None:
         self._count_bytes = make_byte_counter(self.core.plan_for(state))
@@ -165,6 +140,42 @@ class MeshEngine(Backend):
         return compile_student(
             session.scheme, session.task, members, session.data, session.list_devices()
         )
+
+
+def reset_exchanges(
+    program: Program, state: State, paths: set[str], *, may_average: bool = False
+) -> State:
+    """Implements `Engine.reset_exchanges` for any compiled program."""
+    plan, executables = program.plan, program.executables
+    exchanges = [b for b in bind_exchanges(plan) if f"rules/{b.rule_key}" in paths]
+    for bound in exchanges:
+        if _are_replicas_equal(plan, state.params, bound.wire.axis):
+            continue
+        if may_average:
+            trained, frozen = executables.frozen.split(state.params)
+            dim = plan.loose_axes.index(bound.wire.axis)
+            trained = jax.tree.map(partial(_average_replicas, dim=dim), trained)
+            state = state._replace(params=executables.frozen.join(trained, frozen))
+        else:
+            refuse_unequal_replicas(int(state.step), bound.wire.axis)
+    names = frozenset(bound.exchange.name for bound in exchanges)
+    arrays = executables.frozen.prepare_donation(state.arrays)
+    arrays = executables.start_agreements(arrays, names)
+    average, averager = state.average, executables.average
+    if averager is not None and any(p.startswith("average/") for p in paths):
+        average = averager.init(arrays.params)
+    arrays = arrays._replace(rules=state.rules | arrays.rules)
+    return State(state.step, *arrays, average)
+
+
+def refuse_unequal_replicas(step: int, axis: str) -> NoReturn:
+    """Raises `SetupError`, since an exchange can only begin among equal replicas."""
+    raise SetupError(
+        f"cannot change `consistency` or `compression` at step {step}, because the "
+        f"replicas over `{axis}` have different parameters: resume with the original "
+        "setting up to a step at which they are averaged, or choose another output "
+        "directory"
+    )
 
 
 def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:

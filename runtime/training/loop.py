@@ -116,7 +116,7 @@ def train(
         if not changes:
             store.write_inputs()
         elif step < schedule.total_steps:
-            log.write(restorer.describe_changes(step, changes))
+            restorer.start.log_changes(log)
         # Every rank needs the history for early stopping, but only rank 0 has the log.
         # It is sent as pairs because JSON would turn integer keys into strings.
         evaluations = peers.run_on_first(lambda: list(log.evaluations.items()))
@@ -308,7 +308,7 @@ class _Loop:
         # If the loss or the data has changed and no step has followed, the metrics
         # describe no checkpoint, and so are not logged.
         if not (
-            self.restorer.restarts_comparison and step == self.restorer.resumed_step
+            self.restorer.start.restarts_comparison and step == self.restorer.start.step
         ):
             self.log.write_evaluation(step, metrics, site_metrics)
         self.progress.report_evaluation(step, metrics)
@@ -350,7 +350,7 @@ class _Loop:
                 meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
                 # A branch does not archive its first state, which another run has.
                 is_due = crosses_multiple(step - 1, step, self.schedule.archive_every)
-                if is_due and step != self.restorer.resumed_step:
+                if is_due and step != self.restorer.start.step:
                     meta[ARCHIVED] = True
                 self.store.save(state, **meta)
                 # Under a privacy budget, every step that is repeated is paid for. If

@@ -7,7 +7,6 @@ shares the run directory and the data with the others, whereas its training does
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-import jax
 import numpy as np
 
 from diamond.compiler.program.program import Program
@@ -26,6 +25,7 @@ from diamond.runtime.actors.rounds.state_transfer import (
     reset_private_state,
 )
 from diamond.runtime.data import Batch
+from diamond.runtime.training.saving.restore import MergedPlace
 
 
 class Duties(Protocol):
@@ -73,8 +73,8 @@ class SharedDuties:
     def __init__(self, job: Job, program: Program) -> None:
         self._job, self._program = job, program
         self._axis = program.scheme.mesh[0].name
-        key = jax.random.key(program.scheme.train.seed)
-        job.store.allow_non_finite_of(program.init(key))
+        self._place = MergedPlace(program)
+        job.store.allow_non_finite_of(self._place.init())
 
     @property
     def trial_batch(self) -> Batch:
@@ -94,10 +94,7 @@ class SharedDuties:
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint, merging the replicas that it has."""
-        shapes = self._program.abstract_state
-        state: State = self._job.store.checkpoints.restore_resized(
-            instruction.step, shapes, self._axis
-        )
+        state = self._job.restore(instruction.step, self._place)
         # A checkpoint counts global batches, but a live state counts optimizer steps.
         # The two differ if members were missing.
         return state._replace(step=np.array(instruction.clock, np.int32))

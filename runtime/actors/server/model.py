@@ -20,6 +20,7 @@ from diamond.compiler.step.task import Params
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.checkpoints.leaves import abstract_state
+from diamond.runtime.training.saving.restore import Place
 
 
 class ServerModel:
@@ -63,10 +64,8 @@ class ServerModel:
         step = np.zeros((), np.int32)
         self._state = State(step, params, opt_state, {}, {}, variables, average)
         job.store.allow_non_finite_of(self._state)
-        if start_step > 0:
-            self._state = job.store.checkpoints.restore(
-                start_step, abstract_state(self._state)
-            )
+        place = Place(abstract_state(self._state), lambda: self._state, self._restart)
+        self._state = job.restore(start_step, place)
         self.leaves = self._to_host_leaves(self._state.params)
 
     def update(self, pushes: Sequence[Push], step: int, ends_step: bool) -> None:
@@ -100,6 +99,12 @@ class ServerModel:
     def save(self, step: int, best_step: int | None, left_out: Sequence[int]) -> None:
         """Saves the current state as the checkpoint of `step`; see `Job.save`."""
         self._job.save(self._state, step, step, best_step, left_out)
+
+    def _restart(self, state: State, paths: set[str]) -> State:
+        """Begins the running average anew, since nothing else here can need that."""
+        return state._replace(
+            average=self._averager and self._averager.init(state.params)
+        )
 
     def _to_host_leaves(self, params: Params) -> list[Array]:
         """Flattens `params` and the current variables into NumPy arrays."""

@@ -59,9 +59,11 @@ def replay(run: Path, engine: str) -> None:
     )
     from diamond.runtime.actors.roles import compile_member
     from diamond.runtime.assembly.session import open_session
+    from diamond.runtime.checkpoints.identity import check_identity
     from diamond.runtime.console.progress_bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.storage.run_layout import RunDirectory
+    from diamond.runtime.training.saving.run_store import WAY_OUT
 
     events = select_last_launch(read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.
@@ -72,7 +74,9 @@ def replay(run: Path, engine: str) -> None:
     devices = prepare_devices(num_devices, precision=precision)
     session = open_session(scheme, Path(events[0]["root"]), engine=None, run_dir=run)
     job = Job(session, RunDirectory(run))
-    job.find_start()  # Raises if the data has changed since the run.
+    # The data may have changed since the run.
+    if saved := job.store.read_meta(job.store.checkpoints.latest_step()):
+        check_identity(saved, job.store.meta | {"way_out": WAY_OUT})
     event_counts = Counter(e["event"] for e in events)
     progress = open_progress(sys.stderr)
     unit = "updates" if job.has_server else "rounds"

@@ -1,11 +1,11 @@
-"""Lets a served run go on with more sites than it began with.
+"""Lets a served run go on with more sites than it began with, or with other settings.
 
 A checkpoint normally resumes only under the scheme that wrote it. This module makes two
 exceptions: the number of sites may grow, and the batch size, which counts the examples
-of all sites, may change along with it. Other differences are refused as in any resumed
-run.
+of all sites, may change along with it. It also limits what `--change` may alter.
 """
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,48 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.changes import ADDED, must_restart
 from diamond.runtime.federation.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.study import BaseStudy
+from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.training.saving.run_store import WAY_OUT
+from diamond.runtime.training.saving.start import Start, check_steps_left, plan_start
+from diamond.runtime.training.schedule import make_schedule
+
+# The other settings have shaped the sites' descriptions of their data, or their privacy
+# budgets, both of which last for the whole run.
+_CHANGEABLE = re.compile(
+    r"train\.(optimizer|groups|clip|skip_spikes|average|loss)$|\w+ over "
+)
+# So have these values. Masks also rest on keys that were made for one exchange.
+_FIXED_VALUE = re.compile(r"masked = true|weights = balanced")
+
+
+def plan_served_start(
+    study: BaseStudy, record: Record, run_dir: Path, may_change: bool, note: NoteFn
+) -> Start:
+    """Calls `plan_start` for the sites' latest checkpoint, and records any change."""
+    if not record.saved:
+        return Start(None, {}, study.meta, [], run_dir)
+    step, _ = record.saved[-1]
+    scheme = identity.read_saved_scheme(study.meta, run_dir)
+    saved = resize_meta(record.find_meta(step), scheme, run_dir)
+    check_changes(saved, study.meta, WAY_OUT)
+    schedule = replace(make_schedule(scheme.train), may_change=may_change)
+    start = plan_start(step, saved, study.meta, run_dir, schedule, note)
+    check_steps_left(start, study.num_steps)
+    if start.changes and all(last < step for last, _ in record.former):
+        record.former.append([step, record.meta])
+    return start
+
+
+def check_changes(saved: identity.Meta, current: identity.Meta, way_out: str) -> None:
+    """Raises `SetupError` if a served run differs in more than `--change` may alter."""
+    old, new = saved.get("fields", {}), current["fields"]
+    free = {x for x in old | new if _CHANGEABLE.match(x) and old.get(x) != new.get(x)}
+    if any(_FIXED_VALUE.search(f"{old.get(x)} {new.get(x)}") for x in free):
+        free = set()
+    fields = {k: x for k, x in old.items() if k not in free}
+    fields |= {k: x for k, x in new.items() if k in free}
+    identity.check_identity(saved | {"fields": fields}, current | {"way_out": way_out})
 
 
 def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity.Meta:

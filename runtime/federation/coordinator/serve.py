@@ -22,7 +22,6 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.actors.journal import open_journal
 from diamond.runtime.actors.result import collect_result
-from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.devices import return_large_blocks
@@ -30,7 +29,7 @@ from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.coordinator.changes import RestartError
-from diamond.runtime.federation.coordinator.growth import resize_meta
+from diamond.runtime.federation.coordinator.growth import plan_served_start
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.roster import Roster
 from diamond.runtime.federation.coordinator.serving import (
@@ -51,9 +50,7 @@ from diamond.runtime.federation.results import (
     explain_missing_model,
 )
 from diamond.runtime.federation.site.farewell import read_tokenizer
-from diamond.runtime.federation.study import (
-    BaseStudy,
-)
+from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
@@ -64,6 +61,7 @@ from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
+from diamond.runtime.training.saving.start import Start
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
@@ -88,6 +86,7 @@ class ServeOptions:
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
         branch_from: A checkpoint of another served run, from which this one starts.
+        may_change: Whether to go on from checkpoints that had other settings.
         run: The result of `open_run` for `run_dir`, if the caller holds it already.
     """
 
@@ -102,6 +101,7 @@ class ServeOptions:
     log: MetricsCallback | None = None
     refits: bool = False
     branch_from: Path | None = None
+    may_change: bool = False
     run: RunDirectory | None = None
 
 
@@ -160,6 +160,8 @@ def _serve(
     with contextlib.ExitStack() as stack:
         run = options.run or stack.enter_context(open_run(options.run_dir, scheme.name))
         record, study = _open_record(serving, text, run, options, progress)
+        resuming = record, run.path, options.may_change, progress.note
+        start = study and plan_served_start(study, *resuming)
         resumed = branches.find_resumed_run(record, options.branch_from, run.path)
         base = offer_base(scheme, options.root, run.path, resumed, progress.note)
         listen = _recall_port(options.listen, run.path, progress)
@@ -215,9 +217,18 @@ def _serve(
             reception.receive(POLL_SECONDS)
         study = study or _plan(serving, record, options, progress)
         if record.result is None:
+            start = start or plan_served_start(study, *resuming)
             record.meta = study.meta
             result = _train(
-                serving, study, reception, run, min_sites, signals, options, progress
+                serving,
+                study,
+                start,
+                reception,
+                run,
+                min_sites,
+                signals,
+                options,
+                progress,
             )
             record.result, record.has_model, record.served = result, False, []
             record.write(run.path)
@@ -290,12 +301,8 @@ def _open_record(
         record.format = record.format if record.saved else FORMAT_VERSION
         return record, None
     study = _plan(serving, record, options, progress)
-    if record.saved:
-        current = study.meta | {"way_out": WAY_OUT}
-        saved = resize_meta(record.meta, scheme, run.path)
-        identity.check_identity(saved, current)
-        identity.note_changes(saved, current, progress.note)
     if refits:
+        plan_served_start(study, record, run.path, options.may_change, progress.note)
         record.restart()
         return record, None
     return record, study
@@ -328,6 +335,7 @@ def _plan(
 def _train(
     serving: Serving[Any],
     study: BaseStudy,
+    start: Start,
     reception: Reception,
     run: RunDirectory,
     min_sites: int,
@@ -359,12 +367,17 @@ def _train(
     ) as journal:
 
         def log_event(event: str, **fields: Any) -> None:
+            nonlocal start
             if event == "gone":
                 fields["site"] = fields["member"] % study.num_sites
             if fields.get("left_out"):
                 record.left_out = list(controller.skipped.batches)
                 reception.save_record()
             journal.log_event(event, **fields)
+            if event == "begun" and fields["step"] < (start.step or 0):
+                # The sites lack the latest checkpoint, so a change counts from earlier.
+                start = replace(start, step=fields["step"])
+                start.log_changes(journal.metrics_log)
             if event in ("begun", "joined"):
                 sites = fields.get("places") or [fields["place"]]
                 for change in record.date_changes(sites, fields["step"]):
@@ -379,6 +392,7 @@ def _train(
                     + reception.label(*absent)
                 )
 
+        start.log_changes(journal.metrics_log)
         log_event("started", sites=study.num_sites, least=min_sites)
         controller = RunController(
             make_schedule(scheme.train),

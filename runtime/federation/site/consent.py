@@ -7,6 +7,7 @@ the run from its own data alone. The names are therefore taken from the scan its
 the user is asked again whenever a new name appears.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -15,6 +16,13 @@ from diamond.runtime.tables.scans import to_scan
 
 # This maps a topic, such as "classes", to its names in quotes.
 Names = dict[str, list[str]]
+# The audit log says in these words why the user was not asked.
+LOWER_RATE = "by the earlier consent, as only the learning rate is lower"
+_NAMES, _NEWS = "the names that leave, in full", "changed since this site last agreed"
+# This finds a scheme's constant learning rate, or the peak of its schedule.
+_RATE = re.compile(
+    r"(\n *optimizer += \w+\(lr = (?:\w+\(peak = )?)(\d+(?:\.\d+)?(?:e-\d+)?)(?=[,)])"
+)
 
 
 class Earlier(NamedTuple):
@@ -63,7 +71,7 @@ def describe_names(text: str, names: Names) -> str:
     lacking = {
         topic: xs for topic, xs in names.items() if any(x not in text for x in xs)
     }
-    return _format_paragraph("the names that leave, in full", _format_names(lacking))
+    return _format_paragraph(_NAMES, _format_names(lacking))
 
 
 def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
@@ -77,7 +85,29 @@ def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
         topic: sorted({*xs} - {*known.get(topic, ())}) for topic, xs in names.items()
     }
     lines += [f"new {line}" for line in _format_names(new)]
-    return _format_paragraph("changed since this site last agreed", lines)
+    return _format_paragraph(_NEWS, lines)
+
+
+def covers_lower_rate(text: str, names: Names, consent: Mapping[str, Any]) -> bool:
+    """Returns whether all that is new since a consent is a lower learning rate."""
+    agreed = re.split(f"\n\n(?:{_NAMES}|{_NEWS}):\n", consent.get("text", ""))[0]
+    # As in `describe_news`, the first line is skipped.
+    old, new = (x.partition("\n")[2] for x in (agreed, text))
+    return lowers_rate(old, new) and not describe_news("", names, consent)
+
+
+def lowers_rate(old: str, new: str) -> bool:
+    """Returns whether two texts with a scheme differ only in a lower learning rate.
+
+    Another shape of the schedule does not count, since it could weight a round's steps
+    so that its update stems from a single batch.
+    """
+    # A longer number may have made the printer break the call into several lines.
+    texts = (re.sub(r"(?<=\()\n *|,\n *(?=\))", "", x) for x in (old, new))
+    before, after = (_RATE.split(re.sub(r",\n *", ", ", x), 1) for x in texts)
+    if len(before) == 1 or len(after) == 1:
+        return False
+    return 0 < float(after.pop(2)) < float(before.pop(2)) and before == after
 
 
 def _format_names(names: Names) -> list[str]:

@@ -59,17 +59,15 @@ class ConsentDialog:
         """The digest by which the site's files name the offered scheme."""
         return hashlib.sha256(self.text.encode(errors="replace")).hexdigest()
 
-    def read_offer(self, offer: Offer) -> bool:
-        """Takes in an offer, and returns whether its scheme differs from the last."""
+    def read_offer(self, offer: Offer) -> None:
+        """Takes in an offer."""
         self.listing = model_transfer.parse_listing(offer.model)
         # The site itself appends the digest of an imported model's files to the
         # scheme's text. Consent to the text then covers the files, even if the
         # coordinator has left the digest out.
         text = model_transfer.mark_scheme(offer.text, self.listing)
-        has_changed = (text, offer.hosts) != (self.text, self.hosts)
-        self._may_fetch &= not has_changed
+        self._may_fetch &= (text, offer.hosts) == (self.text, self.hosts)
         self.text, self.hosts, self._run = text, offer.hosts, offer.run
-        return has_changed
 
     def agree_to_fetch(
         self, scheme: Scheme, path: Path, policies: Collection[Policy]
@@ -106,6 +104,11 @@ class ConsentDialog:
         earlier = self._audit.find_consent(run)
         news = consent.describe_news(text, names, earlier) if earlier else ""
         covers = earlier.get("scheme") == digest and not news
+        if consent.covers_lower_rate(text, names, earlier):
+            covers = True
+            # This line names no run, so later offers are still compared with what the
+            # user has agreed to.
+            self._audit.add_consent(who=self._who, how=consent.LOWER_RATE, text=text)
         text += consent.describe_names(text, names) + news
         how = self._ask(text, Earlier(covers, earlier.get("how")))
         if not covers:

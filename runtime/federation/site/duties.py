@@ -140,7 +140,7 @@ class SiteDuties:
         """Adopts the common part of a state, and keeps the site's own optimizer."""
         resumable = [step for step, history in self._models.list_histories() if history]
         if state.step == 0 and resumable:
-            state = self._models.restore(resumable[-1])
+            state = self._models.restore(resumable[-1], skips_exchanges=True)
         common = dict(zip(self._study.list_common(int(arrays[0])), arrays, strict=True))
         state = replace_arrays(state, common)
         plan, step = self._study.session.plan, int(state.step)

@@ -203,27 +203,10 @@ class _Site:
         return self._training.attend(link)
 
     def _check_offer(self, offer: protocol.Offer) -> None:
-        """Checks that the run, its plugins and its scheme are the expected ones."""
-        state, study = self._state, self._training.study if self._training else None
-        if state.file.accepted and state.file.run != offer.run:
-            raise SetupError(f"{state.run.path} has another run; {WAY_OUT}")
-        protocol.check_plugins(offer.plugins, state.options.plugins)
-        state.follow_origin(offer.origin)
-        has_changed = state.dialog.read_offer(offer) or state.base != offer.base
-        state.base = offer.base
-        state.tokenizer = offer.tokenizer
-        farewell.check_tokenizer(study, state.tokenizer)
-        if study is not None and has_changed:
-            raise SetupError(
-                "the coordinator now serves another scheme or pretrained model; join "
-                "again to see it"
-            )
-        if state.file.accepted != state.dialog.digest:
-            state.file.result = None
-        state.file.run = offer.run
-        state.num_restarts = offer.restarts
-        if state.num_restarts != state.file.num_restarts:
-            self._training = state.file.result = None
+        """Checks an offer, and drops what the site has compiled for another one."""
+        study = self._training.study if self._training else None
+        if not self._state.take_offer(offer, study):
+            self._training = None
 
     def _obtain_files(self, link: Link, scheme: Scheme) -> None:
         """Fetches an imported model that the site lacks, once the user has agreed."""
@@ -307,8 +290,8 @@ class ReplicaSite:
         disclosures = list_disclosures(study, statistics, policies.values())
         self._models = ModelStore(study, state.run, note, disclosures)
         state.prepare_checkpoints(self._models.discard)
-        self._models.recover(has_changed)
-        saved_step = state.open_log(scheme, study.num_steps)
+        start = self._models.recover(has_changed)
+        state.open_log(scheme, study.num_steps, start)
         batches = open_batches(study.session, state.run, policies, note, is_served=True)
         keeps = keeps_evaluations(policies.values()) or has_noisy_metrics(scheme)
         keep = state.log.write_evaluation if keeps else None
@@ -318,7 +301,7 @@ class ReplicaSite:
         state.stack.callback(self._duties.close)
         with state.progress.show_activity("compiling"):
             warm_up_island(study.island, self._duties.trial_batch)
-        if not saved_step:
+        if not start.step:
             self._duties.show_start()
         # This limits the size of incoming messages. The largest is the result of an
         # exchange with a sparse codec, such as top-k, which has indices and values from

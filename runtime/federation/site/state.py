@@ -12,22 +12,28 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_copies import BaseCopy, BaseDigests
-from diamond.runtime.federation.branches import check_origin, copy_checkpoint
+from diamond.runtime.federation.branches import check_origin
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.network.site import (
     Identity,
 )
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
+from diamond.runtime.federation.protocol import Offer, check_plugins
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.site.audit import AuditLog
-from diamond.runtime.federation.site.consent import Earlier
+from diamond.runtime.federation.site.consent import Earlier, lowers_rate
 from diamond.runtime.federation.site.dialog import ConsentDialog
+from diamond.runtime.federation.site.farewell import check_tokenizer
 from diamond.runtime.federation.site.meter import Meter
+from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.saving.run_store import WAY_OUT
+from diamond.runtime.training.saving.start import Start
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +74,7 @@ class SiteState:
     """A site's identity, files and logs.
 
     Attributes:
-        stack: Closes what it is given when `join` ends.
+        stack: Closes what it is given when `join` ends, or prepares another study.
         file: The content of the site's `site.json`.
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
@@ -88,7 +94,7 @@ class SiteState:
         stack: contextlib.ExitStack,
     ) -> None:
         self.identity, self.run, self.options = identity, run, options
-        self.progress, self.stack = progress, stack
+        self.progress = progress
         self.file = read_site_file(run.path)
         self.meter = Meter(self.file, run.path)
         self.meter.policies = options.policies
@@ -101,9 +107,41 @@ class SiteState:
         self.dialog = ConsentDialog(
             identity, self.audit, options.ask_consent, options.who
         )
+        self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None
         self.base: BaseDigests | None = None
         self.num_restarts = 0
+
+    def take_offer(self, offer: Offer, study: BaseStudy | None) -> bool:
+        """Takes in an offer, and returns whether the site's `study` is still valid.
+
+        Raises:
+            SetupError: If the run or its plugins are not the expected ones, or the
+                offer differs from that of `study` in more than a lower learning rate.
+        """
+        file, dialog = self.file, self.dialog
+        if file.accepted and file.run != offer.run:
+            raise SetupError(f"{self.run.path} has another run; {WAY_OUT}")
+        check_plugins(offer.plugins, self.options.plugins)
+        self.follow_origin(offer.origin)
+        text, others = dialog.text, (dialog.hosts, self.base)
+        dialog.read_offer(offer)
+        self.base, self.tokenizer = offer.base, offer.tokenizer
+        check_tokenizer(study, self.tokenizer)
+        # `--yes` stands for the scheme that was served when `join` began, and must not
+        # let the coordinator put another in its place.
+        is_covered = text == dialog.text or lowers_rate(text, dialog.text)
+        if study and not (is_covered and others == (offer.hosts, offer.base)):
+            raise SetupError(
+                "the coordinator now serves another scheme or pretrained model; join "
+                "again to see it"
+            )
+        file.run, self.num_restarts = offer.run, offer.restarts
+        if (file.accepted, file.num_restarts) == (dialog.digest, offer.restarts):
+            return True
+        file.result = None
+        self.stack.close()  # This frees what was reserved of a privacy budget.
+        return False
 
     def open_base(self, scheme: Scheme) -> BaseCopy:
         """Returns the site's copy of any pretrained model, to be compared."""
@@ -166,12 +204,12 @@ class SiteState:
             copy_checkpoint(checkpoint, self.run)
             self.progress.note(f"branching from {checkpoint}")
 
-    def open_log(self, scheme: Scheme, num_steps: int) -> int:
-        """Opens the site's metrics, and returns the step of its latest checkpoint."""
+    def open_log(self, scheme: Scheme, num_steps: int, start: Start) -> None:
+        """Opens the site's metrics, and records any change of settings in them."""
         self.run.write_info(scheme.name, num_steps, scheme.train.stop)
-        saved_step = max(self.run.list_saved_steps(), default=0)
-        self.log = self.stack.enter_context(MetricsLog(self.run.metrics, saved_step))
-        return saved_step
+        log = MetricsLog(self.run.metrics, start.step or 0)
+        self.log = self.stack.enter_context(log)
+        start.log_changes(log)
 
     def log_evaluations(self, result: dict[str, Any]) -> None:
         """Adds the evaluations of the whole run to the site's own log.

@@ -19,12 +19,9 @@ from diamond.runtime.data import Batch
 from diamond.runtime.data.compact import pack_batch, unpack_batch
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES
 from diamond.runtime.federation.stages.study import StageStudy
-from diamond.runtime.storage.run_layout import ARCHIVED
-from diamond.runtime.training.saving.run_store import RunStore
-from diamond.runtime.training.schedule import is_archive_due
 
 
 class SiteStageDuties:
@@ -41,7 +38,7 @@ class SiteStageDuties:
     def __init__(
         self,
         study: StageStudy,
-        store: RunStore,
+        store: SiteStore,
         get_history: Callable[[], str],
         progress: Progress,
         mailbox: Mailbox,
@@ -56,15 +53,10 @@ class SiteStageDuties:
 
     def restore(self, step: int) -> State:
         """Loads the site's own checkpoint, or the initial state for step 0."""
-        stage = self._site % self._study.num_stages
-        self._saved_step, state = step, self._study.init(stage)
-        self._store.allow_non_finite_of(state)
+        self._saved_step = step
         if step > 0:
-            del state  # Two states may not fit on the devices.
             self._progress.note(f"resuming from step {step:,}")
-            shapes = self._study.get_program(stage).island.program.abstract_state
-            state = self._store.checkpoints.restore(step, shapes)
-        return state
+        return self._store.restore(step)
 
     def save(self, state: State, instruction: Instruction) -> None:
         """Saves the stage on the site's own disk, and reports that."""
@@ -74,11 +66,7 @@ class SiteStageDuties:
             # count as the newest, and the only one that all sites have could be lost.
             store.checkpoints.discard_after(self._saved_step)
             store.checkpoints.best_step = instruction.best_step
-            every = self._study.session.scheme.train.archive
-            steps = store.checkpoints.all_steps()
-            is_kept = is_archive_due(steps, instruction.step, every)
-            store.save(state, **{HISTORY: self._get_history(), ARCHIVED: is_kept})
-            store.wait()
+            store.save(state, self._get_history())
         self._saved_step = instruction.step
         self._mailbox.link.send(Saved(instruction.step))
 

@@ -7,7 +7,6 @@ coordinator through these links, wrappers that each do one job and pass a messag
 """
 
 import dataclasses
-import shutil
 from functools import partial
 from typing import Any
 
@@ -23,7 +22,7 @@ from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.failures import RunError, explain_out_of_memory
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.results import get_model_step, is_sound
 from diamond.runtime.federation.site.farewell import encode_inputs
@@ -101,27 +100,17 @@ class StageSite:
         self._program = study.get_program(self._stage)
         self._own = self._program.island.program
         about = {STAGE: self._stage, DISCLOSURES: list_stage_disclosures(study, site)}
-        self._store = dataclasses.replace(
+        store = dataclasses.replace(
             study.job.store,
             meta=study.meta | about,
             frozen_tensors=find_frozen_tensors(self._own.plan),
         )
+        self._store = SiteStore(store, self._own, study.job.hosted.scheme)
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
         self.max_bytes = max(posted, study.get_exchanges(self._stage).max_result_bytes)
-        state.prepare_checkpoints(self._discard)
-        state.open_log(hosted.scheme, study.num_steps)
-        self._prepare()
-
-    def _discard(self) -> None:
-        """Deletes the checkpoints of a run that has gone back to its start."""
-        self._store.checkpoints.discard_after(-1)
-        shutil.rmtree(self._store.run.blocks, ignore_errors=True)
-
-    def _prepare(self) -> None:
-        """Checks the checkpoints against the scheme and the data, and compiles."""
-        self._store.recover(partial(self.study.init, self._stage))
-        self._store.checkpoints.check_free_space(self._own.abstract_state)
+        state.prepare_checkpoints(self._store.discard)
+        state.open_log(hosted.scheme, study.num_steps, self._store.recover())
         if self.study.num_replicas > 1:
             place = self.study.job.hosted.label(self._site)
             self._progress.note(f"this site is {place}")
@@ -132,7 +121,7 @@ class StageSite:
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""
         study, site, progress = self.study, self._site, self._progress
-        guard = StageGuard(link, study, site, self._list_saved)
+        guard = StageGuard(link, study, site, self._store.list_histories)
         log, run_dir = self._state.log, self._state.run.path
         watched = ProgressLink(guard, study, log, progress, run_dir)
         duties = partial(
@@ -157,10 +146,6 @@ class StageSite:
         self._state.keep_result(finish.result)
         return dict(finish.result)
 
-    def _list_saved(self) -> list[list[Any]]:
-        """Returns `[step, history]` for each checkpoint."""
-        return self._store.checkpoints.list_metadata(HISTORY)
-
     def _hand_in(self, link: Link, step: int, history: str | None) -> None:
         """Sends the parts of the stage that the coordinator asks for, each once."""
         study, arrays = self.study, dict[str, Any]()
@@ -169,14 +154,15 @@ class StageSite:
         parts = dict(enumerate(study.list_model(self._stage).parts))
         while isinstance(request := link.receive(), protocol.SendPart):
             require(request.index in parts, "other parameters")
-            if [step, history] not in self._list_saved():
+            if [step, history] not in self._store.list_histories():
                 raise RunError(
                     f"the run has ended, and needs this stage's checkpoint of step "
                     f"{step:,}: join with the run directory that has it"
                 )
             if not arrays:
-                state = self._store.checkpoints.restore(step, self._own.abstract_state)
-                arrays = leaves.to_arrays(state)
+                arrays = leaves.to_arrays(
+                    self._store.restore(step, skips_exchanges=True)
+                )
             part = [np.asarray(arrays[name]) for name in parts.pop(request.index)]
             has_inputs = self._site == request.index == 0
             link.send(protocol.Model(part + [inputs] * has_inputs))

@@ -1,7 +1,9 @@
-"""Connects the training loop with its run directory.
+"""Connects the training of every engine with its run directory.
 
-`run_directory.py` creates and locks the directory. `restorer.py` then gives the loop
-its first state, which is new or that of a checkpoint, and `run_store.py` saves the
-later ones in the background. After the run, `saved_weights.py` reads the model back.
-Start reading at `restorer.py`. The files of a checkpoint are handled by `checkpoints/`.
+`run_directory.py` creates and locks the directory. `start.py` decides from which
+checkpoint training goes on, and `restore.py` gives each host its state. To these,
+`restorer.py` adds what a mesh needs, and `hosts.py` what a launcher does.
+`run_store.py` saves the later states in the background, and `saved_weights.py` reads
+the model back after the run. Start reading at `start.py`. The files of a checkpoint are
+handled by `checkpoints/`.
 """

@@ -1,8 +1,8 @@
 """Recovers and saves the states of a run, for every engine.
 
 `CheckpointStore` handles the files. This module adds the rules: a checkpoint must have
-only finite values and must belong to this run, and the checksums and the preprocessing
-of the run's data are saved with it.
+only finite values, and the checksums and the preprocessing of the run's data are saved
+with it.
 
 When a state is saved, training waits only until it is copied to the host's memory. A
 thread then writes that copy, and the next save waits for it, so at most one copy
@@ -99,40 +99,23 @@ class RunStore:
         self.latest_step: int | None = None
         self.saved_steps: set[int] = set()
 
-    def recover(
-        self, init: Callable[[], Any] | None = None, **accepted: bool
-    ) -> tuple[identity.Meta, list[str]]:
-        """Cleans up after any crash, and finds the newest intact checkpoint.
-
-        The result is that checkpoint's metadata, and a list of the settings that have
-        changed since. Both are empty if there is no checkpoint. A change is refused
-        unless a flag in `accepted` allows it, as in `compare`.
-        """
+    def recover(self, init: Callable[[], Any] | None = None) -> int | None:
+        """Cleans up after any crash, and returns the newest intact step, if any."""
         self.latest_step = self.checkpoints.recover(init)
         self.saved_steps = set(self.peers.run_on_first(self.checkpoints.all_steps))
-        comparison = self.compare(self.latest_step, **accepted)
-        self.load_checksums()
-        return comparison
+        return self.latest_step
 
-    def compare(
-        self, step: int | None, **accepted: bool
-    ) -> tuple[identity.Meta, list[str]]:
-        """Returns the metadata of a step, if any, and the settings that have changed.
-
-        Raises:
-            SetupError: If a setting has changed, and the flags in `accepted`, such as
-                `may_resize`, do not allow that change.
-        """
+    def read_meta(self, step: int | None) -> identity.Meta:
+        """Returns a step's metadata, if any, in the form to compare with `meta`."""
         if step is None:
-            return {}, []
+            return {}
         saved = self.checkpoints.metadata(step)
         saved = identity.migrate_digests(saved, self.fingerprint)
         # The only other variables of a pipeline are random keys, which are integers.
         records = manifest.read_manifest(self.checkpoints.path(step)).leaves
         if any(x.name.startswith("variables/") and "float" in x.dtype for x in records):
             saved = saved | {identity.HAS_STATISTICS: True}
-        current = self.meta if accepted else self.meta | {"way_out": WAY_OUT}
-        return saved, identity.check_identity(saved, current, **accepted)
+        return saved
 
     def load_checksums(self) -> None:
         """Loads the checksums of the blocks of data that the run has read so far.

@@ -17,6 +17,8 @@ from diamond.runtime.checkpoints import (
     manifest,
 )
 from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.training.saving.restore import Place, restore
+from diamond.runtime.training.saving.start import Start
 
 BASE = np.random.default_rng(0).normal(size=(64, 256)).astype(np.float32)
 FROZEN = [TensorSpec("base", BASE.shape, "float32")]
@@ -93,7 +95,9 @@ def test_dropping_the_average_leaves_the_weights_on_the_devices(store):
     expected = {"params": state_of(3)["params"]}
     # As in a `State`, the average comes last.
     store.save(3, OrderedDict(expected, average=expected["params"]), {})
-    assert_same(store.restore_changed(3, expected, {})[0], expected)
+    start = Start(3, {}, {}, ["a change"], store.directory)
+    place = Place(expected, dict, lambda state, _: state)
+    assert_same(restore(start, store, place), expected)
 
 
 def test_a_state_on_the_host_is_stored_once_too(tmp_path):

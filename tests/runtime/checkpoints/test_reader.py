@@ -18,6 +18,9 @@ from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.checkpoints.reader import wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import CoordinatedPeers
+from diamond.runtime.training.saving.restore import Place
+from diamond.runtime.training.saving.restore import restore as restore_host
+from diamond.runtime.training.saving.start import Start
 from tests.runtime.processes.stores import Texts, in_threads
 
 
@@ -97,10 +100,10 @@ def test_a_step_that_the_run_deletes_meanwhile_is_no_damage(
 
 def test_a_step_that_is_deleted_while_it_is_checked_is_no_damage(store, warned):
     class Slow(CheckpointReader):
-        def _verify(self, step):
+        def verify(self, step):
             for later in range(step + 10, 50, 10):
                 store.save(later, flat(later / 10), {})
-            super()._verify(step)
+            super().verify(step)
 
     store.save(10, flat(1), {})
     store.save(20, flat(2), {})
@@ -135,8 +138,9 @@ def test_only_counters_outside_reset_subtrees_start_at_the_step(store):
     zero = jnp.int32(0)
     store.save(10, flat(1), {})
     new = {"optimizer": {"count": zero}, "rules": {"a": {"count": zero, "v": zero}}}
-    initial = {"rules/a/count": zero, "rules/a/v": zero}
-    state, reset = store.restore_changed(10, flat(0) | new, initial)
+    place = Place(flat(0) | new, lambda: new, lambda *arguments: arguments)
+    start = Start(10, {}, {}, ["a change"], store.directory)
+    state, reset = restore_host(start, store, place)
     assert reset == {"rules/a"}
     assert state["optimizer"]["count"] == 10
     assert state["rules"]["a"]["count"] == 0

@@ -13,7 +13,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.saving.restorer import (
+from diamond.runtime.training.saving.start import (
     count_examples,
     measures_differently,
 )

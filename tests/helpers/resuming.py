@@ -1,0 +1,72 @@
+"""Compares runs whose settings have changed with the same runs on the mesh engine."""
+
+import numpy as np
+
+import diamond
+from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.launch import launch_islands
+from diamond.runtime.actors.stages.job import StageJob
+from diamond.runtime.actors.stages.member import ask_for_host, run_stage
+from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.metrics import iter_records
+from tests.helpers.islands import BOUND, compile_scheme
+from tests.helpers.stages import compile_stages
+from tests.helpers.threads import MortalThreads
+
+STEP_4 = "checkpoints/step-00000004"
+
+
+def launch(text, folder, kill_at=(), **options):
+    """Runs the launcher with threads as its members, be they replicas or stages."""
+    scheme, run = load_text(text)[0], RunDirectory(folder)
+    hosted = find_hosted_pipeline(scheme)
+
+    def run_member(_, link):
+        if not hosted:
+            session, train = compile_scheme(text)
+            return train(Job(session, run), link)
+        template, programs = compile_stages(text, folder.parent)
+        job = StageJob(template.hosted, template.session, run)
+        host = ask_for_host(link)
+        return run_stage(job, programs[host % len(programs)], host, link)
+
+    return launch_islands(
+        scheme,
+        MortalThreads(run_member, seed=0, kill_at=kill_at),
+        NoProgress(),
+        root=folder.parent,
+        run_dir=folder,
+        min_members=2,
+        num_spares=0,
+        max_restarts=3,
+        hosted=hosted,
+        **options,
+    )[0]
+
+
+def run_on_mesh(text, root):
+    scheme = load_text(text.replace("parameter_server", "allreduce"))[0]
+    diamond.run(scheme, root / "mesh", root=root, change=True, progress=False)
+
+
+def list_changes(run_dir):
+    records = iter_records(run_dir / "metrics.jsonl", ["changed"])
+    return [record | {"seconds": None} for record in records]
+
+
+def assert_like_mesh(texts, root, *run_dirs):
+    """Trains `texts` in turn on a mesh, and compares the models and logged changes."""
+    for text in texts:
+        run_on_mesh(text, root)
+    expected = read_run(root / "mesh")
+    for run_dir in run_dirs:
+        assert list_changes(run_dir) == list_changes(root / "mesh") != []
+        found = read_run(run_dir)
+        assert found.step == expected.step
+        for name, tensor in expected.tensors.items():
+            assert tensor.dtype == np.float64
+            np.testing.assert_allclose(found.tensors[name], tensor, 0, BOUND)

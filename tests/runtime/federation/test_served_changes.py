@@ -1,0 +1,201 @@
+"""A served run goes on with other settings, within what its sites have agreed to."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.load import load_stored
+from diamond.runtime.actors.rounds import coordinator
+from diamond.runtime.checkpoints.identity import describe_run
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.coordinator.growth import check_changes
+from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.site import consent
+from diamond.runtime.federation.site.audit import summarize_audit
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.resuming import STEP_4, assert_like_mesh, list_changes
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
+from tests.runtime.federation.stages.test_served_stages import open_study
+from tests.runtime.federation.test_served_branches import move_on
+
+pytestmark = [
+    pytest.mark.usefixtures("fp64"),
+    pytest.mark.filterwarnings("ignore:D153"),
+]
+LOCAL = "consistency = local(every = 2)"
+OUTER = "consistency = local(every = 2, outer = sgd(lr = 0.7, momentum = 0.9))"
+LONG = "adamw(lr = warmup_cosine(peak = {}, warmup = 10), weight_decay = 0.125)"
+
+
+def open_sites(kind, folder, monkeypatch):
+    """Returns a study of 12 steps, which keeps every fourth."""
+    train = "checkpoint = 4; archive = 4"
+    if kind == "stages":
+        settings = {"optimizer": "adam(lr = 0.03)", "train": train, "steps": 12}
+        return open_study(folder, monkeypatch, **settings)
+    text = write_scheme(LOCAL, train=f"precision = fp64; {train}", steps=12)
+    return Consortium(folder, text, monkeypatch)
+
+
+def stop_after_step_4(study):
+    """Ends the coordinator, and returns the futures of the sites that wait for it."""
+    futures = study.start_sites()
+    study.coordinator.at[6] = kill
+    with pytest.raises(KilledError):
+        study.serve()
+    return futures
+
+
+def list_consents(study):
+    return [x["how"] for x in summarize_audit(study.site_dir(1))["agreed"]]
+
+
+@pytest.mark.parametrize("kind", ["replicas", "stages"])
+def test_waiting_sites_lower_their_rate_as_the_mesh_does(kind, tmp_path, monkeypatch):
+    study = open_sites(kind, tmp_path, monkeypatch)
+    futures = stop_after_step_4(study)
+    first = study.text.replace("steps = 12", "steps = 4")
+    study.text = study.text.replace("0.03", "0.007")
+    with pytest.raises(SetupError, match="accept the change with --change"):
+        study.serve()
+    # This site is lost before the first checkpoint with the new rate.
+    study.sites[1].at[6] = kill
+    study.serve(may_change=True)
+    assert [x.result(PATIENCE).steps for x in futures] == [12, 12]
+    assert list_consents(study) == [None, consent.LOWER_RATE, consent.LOWER_RATE]
+    assert_like_mesh([first, study.text], tmp_path / "all", study.run_dir)
+    assert list_changes(study.site_dir(1)) == list_changes(study.run_dir)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["replicas", "stages"])
+def test_a_branch_with_a_change_equals_the_mesh(kind, tmp_path, monkeypatch):
+    study = open_sites(kind, tmp_path, monkeypatch)
+    second = study.text.replace("0.03", "cosine(peak = 0.02)").replace(LOCAL, OUTER)
+    second = second.replace("archive = 4", "archive = 4; average = ema(decay = 0.5)")
+    first = study.text = study.text.replace("steps = 12", "steps = 4")
+    study.train()
+    study.text = second
+    study.coordinator.notes.clear()
+    study.train(may_change=True)
+    assert list_consents(study) == [None, None]
+    origins = [*map(study.site_dir, (0, 1)), study.run_dir]
+    move_on(study, "branch")
+    # The first run has these settings by now, but its step 4 had others.
+    with pytest.raises(SetupError, match="accept the change with --change"):
+        study.serve(branch_from=origins[-1] / STEP_4)
+    joins = (partial(study.join, x, branch_from=origins[x] / STEP_4) for x in (0, 1))
+    futures = list(map(study.start, joins))
+    study.serve(branch_from=origins[-1] / STEP_4, may_change=True)
+    assert [x.result(PATIENCE).steps for x in futures] == [12, 12]
+    assert_like_mesh([first, second], tmp_path / "all", origins[-1], study.run_dir)
+
+
+@pytest.mark.slow
+def test_a_waiting_site_takes_no_other_codec_unasked(tmp_path, monkeypatch):
+    study = open_sites("replicas", tmp_path, monkeypatch)
+    futures = stop_after_step_4(study)
+    first = study.text
+    study.text = first.replace(LOCAL, f"{LOCAL}; compression = int8")
+    study._futures.clear()
+    study.start(lambda: [x.exception(PATIENCE) for x in futures] and kill())
+    with pytest.raises(KilledError):
+        study.serve(may_change=True)
+    assert all("serves another scheme" in str(x.exception()) for x in futures)
+    # Nothing was trained with the codec, so the way back is no change.
+    study._futures.clear()
+    study.text = first
+    study.assert_equal_to_simulation(study.train_again())
+    assert list_changes(study.run_dir) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("codec", "note"), [("none", "getting the state"), ("sign", "catching up")]
+)
+def test_a_site_that_was_away_during_a_change_returns(
+    codec, note, tmp_path, monkeypatch
+):
+    write = partial(write_scheme, sites=3, model="mlp { width = 64; layers = 2 }")
+    study = Consortium(tmp_path, write(LOCAL, steps=4), monkeypatch)
+    study.train()
+    monkeypatch.setattr(coordinator, "STARTUP_GRACE_SECONDS", 0.1)
+    study.text = write(
+        f"{OUTER}; compression = {codec}", train="checkpoint = 2", steps=40
+    )
+    study.coordinator.notes.clear()
+
+    def bring_back():
+        futures.extend(study.start_sites(sites=[2]))
+        study.coordinator.wait_for("site 2 is ready")
+
+    study.sites[0].at[8] = bring_back
+    futures = study.start_sites(sites=[0, 1])
+    study.serve(may_change=True)
+    assert [x.result(PATIENCE).steps for x in futures] == [40] * 3
+    assert study.sites[2].count(note) and study.coordinator.count("site 2 rejoined")
+    study.assert_all_have_the_model_of(study.site_dir(0))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_covered"),
+    [
+        ("adam(lr = 0.01)", "adam(lr = 1e-5)", True),
+        (LONG.format(0.1), LONG.format(0.0123456789012), True),
+        ("adam(lr = 0.01)", "adam(lr = 0.02)", False),
+        ("adam(lr = 0.01)", "adam(lr = 0.0)", False),
+        ("adam(lr = 0.01)", "adam(lr = cosine(peak = 0.001))", False),
+        ("adam(lr = 0.01)", "adam(lr = 0.001, b1 = 0.0)", False),
+        ("adam(lr = 0.01); clip = 1.0", "adam(lr = 0.001)", False),
+    ],
+)
+def test_a_consent_covers_only_a_lower_rate(old, new, is_covered):
+    old, new = (
+        emit_scheme(load_stored(f"train {{ optimizer = {x}; checkpoint = 2 }}"))
+        for x in (old, new)
+    )
+    names = {"classes": ["`a`"]}
+    earlier = {"text": old + consent.describe_names(old, names), "names": names}
+    assert consent.covers_lower_rate(new, names, earlier) == is_covered
+    assert not consent.covers_lower_rate(new, {"classes": ["`b`"]}, earlier)
+    assert not consent.covers_lower_rate(f"{new}its parameters", names, earlier)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("batch = 24", "batch = 48"),
+        ("epsilon = 1.0", "epsilon = 8.0"),
+        ("masked = true", "masked = false"),
+        ("steps = 16", "steps = 16; loss = cross_entropy(weights = balanced)"),
+    ],
+)
+def test_no_change_reaches_the_data_or_its_protection(old, new):
+    privacy = "privacy = private(epsilon = 1.0, delta = 1e-5, clip = 1.0)"
+    text = write_scheme(
+        f"{LOCAL}; centralization = allreduce(masked = true)", train=privacy
+    )
+    texts = text, text.replace("0.03", "0.5"), text.replace(old, new)
+    saved, allowed, refused = (describe_run(load_stored(x), "mesh", {}) for x in texts)
+    check_changes(saved, allowed, "start anew")
+    with pytest.raises(SetupError, match="or start anew"):
+        check_changes(saved, refused, "start anew")
+
+
+def test_a_record_of_version_3_has_had_no_change():
+    record = read_record(Path(__file__).parents[2] / "releases/db0f7247/stages/run")
+    assert record.saved and record.find_meta(record.saved[0][0]) == record.meta
+
+
+def test_a_step_that_is_trained_again_has_the_new_settings():
+    record = Record(meta="new", former=[[4, "first"], [8, "second"]])
+    assert [*map(record.find_meta, (4, 6, 8, 9))] == [
+        "first",
+        "second",
+        "second",
+        "new",
+    ]
+    record.add_saved(8, "h", None)
+    assert [*map(record.find_meta, (4, 6, 8))] == ["first", "second", "new"]
