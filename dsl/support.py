@@ -56,7 +56,6 @@ _USE_MESH = "remove it, or use the mesh engine"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
 _UNKNOWN_COST = Cell("not yet", "its cost in steps is unknown", "add it after planning")
 _NO_OFFLOAD = Cell("not yet", "a stage keeps its state on its devices", _USE_MESH)
-_AS_SAVED = Cell("not yet", "members resume only their own run, unchanged", _USE_MESH)
 _NO_ACTORS = Cell("never", "its processes form one program", "add --engine actors")
 _NO_MESH = Cell("never", "the members form no mesh of processes", _USE_MESH)
 _NO_SITES = Cell(
@@ -216,8 +215,8 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
             "remove the consistency, centralization and compression of {inexact}",
         )
     },
-    Option.CHANGE: {"actors server stages": _AS_SAVED, "serve served_stages": ABSENT},
-    Option.BRANCH: {"actors server stages": _AS_SAVED},
+    Option.CHANGE: {},
+    Option.BRANCH: {},
     Option.PROFILE: {
         "actors server stages": Cell("not yet", "members record no trace", _USE_MESH),
         "serve served_stages": ABSENT,
@@ -253,14 +252,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     },
     Option.SPARES: {"mesh": _NO_ACTORS, "reference serve served_stages": ABSENT},
     Option.RAY: {"mesh": _NO_ACTORS, "reference serve served_stages": ABSENT},
-    Option.BUCKET: {
-        "stages": Cell(
-            "not yet",
-            "each stage saves its own part",
-            "choose a directory that all hosts share, or use the mesh engine",
-        ),
-        "serve served_stages": ABSENT,
-    },
+    Option.BUCKET: {"serve served_stages": ABSENT},
     Option.RAY_BUCKET: {
         "actors server stages": Cell(
             "not yet",

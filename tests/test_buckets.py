@@ -19,6 +19,7 @@ import pytest
 import diamond
 from benchmarks.buckets.store import KEY, SECRET, open_store
 from diamond.runtime.checkpoints import CheckpointReader
+from tests.helpers import stages
 from tests.helpers.launching import environment
 from tests.helpers.machines import PORT, needs_network, read_losses
 
@@ -207,6 +208,19 @@ def test_launch_resumes_with_either_engine(lab, engine):
     assert f"resuming from {origin} 20" in output
     if engine == "actors":  # They save one member's optimizer state, on a disk too.
         lab.call(*command, "--out", "plain", "--set", "train.steps=20")
+    lab.call(*command, "--out", "plain")
+    assert read_state(lab.download()) == read_state(lab.folder / "plain")
+
+
+def test_launched_stages_branch_from_a_bucket_into_another(lab):
+    settings = {"optimizer": "adam(lr = 0.01)", "train": "adapt = lora(rank = 2)"}
+    text = stages.write_scheme(lab.folder, **settings).replace("fp64", "fp32")
+    (lab.folder / "stages.diamond").write_text(text)
+    command = ["launch", "stages.diamond", "--hosts=2", "--engine=actors"]
+    lab.call(*command, "--out", f"{lab.url}-first", "--set", "train.steps=4")
+    command += ["--branch-from", f"{lab.url}-first/checkpoints/step-00000004"]
+    command += ["--change", "--set", "train.optimizer=adam(lr=0.003)"]
+    assert "resuming from step 4" in lab.call(*command, "--out", lab.url, host=2)
     lab.call(*command, "--out", "plain")
     assert read_state(lab.download()) == read_state(lab.folder / "plain")
 

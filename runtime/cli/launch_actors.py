@@ -64,6 +64,8 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         max_restarts=args.max_restarts,
         log=tensorboard(run_dir / "tensorboard") if args.tensorboard else None,
         hosted=hosted,
+        may_change=args.change,
+        branch_from=args.branch_from,
     )
     print_result(scheme.name, result, wire_bytes, args.output_format, counts)
 

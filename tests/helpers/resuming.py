@@ -18,18 +18,21 @@ from tests.helpers.stages import compile_stages
 from tests.helpers.threads import MortalThreads
 
 STEP_4 = "checkpoints/step-00000004"
+# Release 0.4.0 has trained such a scheme, which D213 refuses.
+COARSE = "centralization = allreduce(reduce = median); compression = qsgd(bits = 2)"
 
 
-def launch(text, folder, kill_at=(), **options):
+def launch(text, folder, kill_at=(), root=None, **options):
     """Runs the launcher with threads as its members, be they replicas or stages."""
     scheme, run = load_text(text)[0], RunDirectory(folder)
+    root = root or folder.parent
     hosted = find_hosted_pipeline(scheme)
 
     def run_member(_, link):
         if not hosted:
             session, train = compile_scheme(text)
             return train(Job(session, run), link)
-        template, programs = compile_stages(text, folder.parent)
+        template, programs = compile_stages(text, root)
         job = StageJob(template.hosted, template.session, run)
         host = ask_for_host(link)
         return run_stage(job, programs[host % len(programs)], host, link)
@@ -38,9 +41,9 @@ def launch(text, folder, kill_at=(), **options):
         scheme,
         MortalThreads(run_member, seed=0, kill_at=kill_at),
         NoProgress(),
-        root=folder.parent,
+        root=root,
         run_dir=folder,
-        min_members=2,
+        min_members=scheme.mesh[0].size,
         num_spares=0,
         max_restarts=3,
         hosted=hosted,

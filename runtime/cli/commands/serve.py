@@ -39,6 +39,13 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 @options.out
 @options.served_branch_from
 @click.option(
+    "--change",
+    is_flag=True,
+    help="Resume even if the learning rate, clipping, loss, average or exchanges have "
+    "changed. The changes are logged in metrics.jsonl. Waiting sites follow a lower "
+    "rate by themselves, and have to join and agree again for anything else.",
+)
+@click.option(
     "--hosts",
     "num_hosts",
     type=click.IntRange(min=1),
@@ -77,6 +84,7 @@ def serve(
     listen: str,
     out: Path | None,
     branch_from: Path | None,
+    change: bool,
     num_hosts: int | None,
     min_sites: int | None,
     refit: bool,
@@ -167,6 +175,7 @@ def serve(
             patience=patience,
             refits=refit,
             branch_from=branch_from,
+            may_change=change,
             run=run,
             plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
             log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,

@@ -219,17 +219,8 @@ def _serve(
         if record.result is None:
             start = start or plan_served_start(study, *resuming)
             record.meta = study.meta
-            result = _train(
-                serving,
-                study,
-                start,
-                reception,
-                run,
-                min_sites,
-                signals,
-                options,
-                progress,
-            )
+            planned = serving, study, start, reception
+            result = _train(*planned, run, min_sites, signals, options, progress)
             record.result, record.has_model, record.served = result, False, []
             record.write(run.path)
             reception.spool.clear()

@@ -205,7 +205,14 @@ class SiteState:
             self.progress.note(f"branching from {checkpoint}")
 
     def open_log(self, scheme: Scheme, num_steps: int, start: Start) -> None:
-        """Opens the site's metrics, and records any change of settings in them."""
+        """Opens the site's metrics, and records a change unless a policy forbids it."""
+        # After step 50, a period of 51 in place of 50 would send one step's update.
+        if self.meter.policies and start.may_move_exchanges:
+            raise SetupError(
+                "under a policy, neither `consistency` nor the rate that it adapts to "
+                "may change, since a round could become too short: have the run served "
+                "with the original setting"
+            )
         self.run.write_info(scheme.name, num_steps, scheme.train.stop)
         log = MetricsLog(self.run.metrics, start.step or 0)
         self.log = self.stack.enter_context(log)

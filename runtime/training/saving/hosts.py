@@ -39,8 +39,7 @@ def start_hosts(
         if axis.is_loose and size != axis.size:
             raise SetupError(
                 f"the checkpoint has {size} replicas over `{axis.name}`, which "
-                "--change cannot alter: keep their number, or use `diamondc run "
-                "--resize` first"
+                "--change cannot alter: resume with the same number"
             )
     pin()
     if source is not store and start.step is not None:

@@ -22,6 +22,7 @@ from typing import Any
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Local, Scheme, Text
 from diamond.dsl.vocabulary.losses import drop_z_loss
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.runtime.checkpoints import identity, manifest
 from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.data.dataset import CONTENTS_KEY
@@ -85,6 +86,17 @@ class Start:
         return bool(self.changes) and measures_differently(
             self.saved, self.current, self.run_dir
         )
+
+    @property
+    def may_move_exchanges(self) -> bool:
+        """Whether the changes may have replicas exchange at other steps than before."""
+        names = [line.partition(": saved ")[0] for line in self.changes]
+        if identity.OPTIMIZER_FIELD in names and find_adaptive_period(
+            self.saved_scheme
+        ):
+            return True
+        old, new = (meta.get("fields", {}) for meta in (self.saved, self.current))
+        return any(old.get(x) != new.get(x) for x in names if x.endswith("consistency"))
 
     def count_examples(self, step: int, batch_size: int) -> int:
         """Returns how many examples the run has trained on once it reaches `step`."""

@@ -6,16 +6,20 @@ from functools import partial
 
 import pytest
 
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.legality.exchanges import sparse_updates
+from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import BRANCHED_AT
 from tests.helpers import islands, stages
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.resuming import STEP_4, assert_like_mesh, launch, run_on_mesh
+from tests.helpers.resuming import COARSE, STEP_4, assert_like_mesh, launch, run_on_mesh
+from tests.runtime.buckets.conftest import memory as memory
 
 pytestmark = pytest.mark.usefixtures("fp64")
 LOCAL = "consistency = local(every = 2)"
-OUTER = "consistency = local(every = 2, outer = sgd(lr = 0.7, momentum = 0.9))"
+OUTER = "consistency = local(every = 2, outer = nesterov(lr = 0.7, momentum = 0.9))"
 SPARSE = "compression = topk(density = 25 %)"
 
 
@@ -37,7 +41,7 @@ def write(
     return text.replace(f"steps = {islands.STEPS}", f"steps = {steps}")
 
 
-@pytest.mark.fast_cases("rounds", "stages")
+@pytest.mark.fast_cases("rounds")
 @pytest.mark.parametrize("kind", ["rounds", "stages", "server"])
 def test_a_changed_rate_equals_that_of_the_mesh(kind, tmp_path):
     texts = write(kind, tmp_path, 4), write(kind, tmp_path, 9, "adam(lr = 0.003)")
@@ -112,3 +116,28 @@ def test_a_refused_change_loses_nothing(tmp_path):
             launch(text, run, may_change=True)
     assert launch(scheme(6, clauses=LOCAL), run).steps == 6
     assert "changed" not in (run / "metrics.jsonl").read_text()
+
+
+@pytest.mark.slow
+def test_a_run_whose_codec_is_now_refused_goes_on_with_another(tmp_path, monkeypatch):
+    text = write("rounds", tmp_path, 2, clauses=COARSE, batch=9)
+    text = text.replace("site = 2", "site = 3")
+    with monkeypatch.context() as patch:
+        patch.setattr(sparse_updates, "_can_be_sparse", lambda *_: False)
+        launch(text, tmp_path / "run")
+    with pytest.raises(SchemeError, match="D213"):
+        launch(text, tmp_path / "run")
+    text = text.replace("qsgd(bits = 2)", "int8").replace("steps = 2", "steps = 4")
+    assert launch(text, tmp_path / "run", may_change=True).steps == 4
+
+
+def test_stages_resume_from_a_bucket(memory, tmp_path, monkeypatch):
+    texts = (
+        write("stages", tmp_path, 4),
+        write("stages", tmp_path, 9, "adam(lr = 0.003)"),
+    )
+    for index, text in enumerate(texts):
+        launch(text, to_run_path("s3://lab/run"), root=tmp_path, may_change=True)
+        # With another cache, all that is read from now on must come from the bucket.
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / f"cache {index}"))
+    assert_like_mesh(texts, tmp_path, open_to_read("s3://lab/run"))

@@ -5,17 +5,20 @@ from pathlib import Path
 
 import pytest
 
+from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.legality.exchanges import sparse_updates
 from diamond.dsl.load import load_stored
+from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.growth import check_changes
-from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import summarize_audit
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.resuming import STEP_4, assert_like_mesh, list_changes
+from tests.helpers.resuming import COARSE, STEP_4, assert_like_mesh, list_changes
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 from tests.runtime.federation.stages.test_served_stages import open_study
 from tests.runtime.federation.test_served_branches import move_on
@@ -25,7 +28,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:D153"),
 ]
 LOCAL = "consistency = local(every = 2)"
-OUTER = "consistency = local(every = 2, outer = sgd(lr = 0.7, momentum = 0.9))"
+OUTER = "consistency = local(every = 2, outer = nesterov(lr = 0.7, momentum = 0.9))"
 LONG = "adamw(lr = warmup_cosine(peak = {}, warmup = 10), weight_decay = 0.125)"
 
 
@@ -52,6 +55,7 @@ def list_consents(study):
     return [x["how"] for x in summarize_audit(study.site_dir(1))["agreed"]]
 
 
+@pytest.mark.fast_cases("replicas")
 @pytest.mark.parametrize("kind", ["replicas", "stages"])
 def test_waiting_sites_lower_their_rate_as_the_mesh_does(kind, tmp_path, monkeypatch):
     study = open_sites(kind, tmp_path, monkeypatch)
@@ -91,6 +95,21 @@ def test_a_branch_with_a_change_equals_the_mesh(kind, tmp_path, monkeypatch):
     study.serve(branch_from=origins[-1] / STEP_4, may_change=True)
     assert [x.result(PATIENCE).steps for x in futures] == [12, 12]
     assert_like_mesh([first, second], tmp_path / "all", origins[-1], study.run_dir)
+
+
+@pytest.mark.slow
+def test_no_new_period_shortens_a_round_under_a_policy(tmp_path, monkeypatch):
+    study = Consortium(tmp_path, write_scheme(LOCAL, steps=2), monkeypatch)
+    study.train(Policy())
+    study.text = write_scheme("consistency = local(every = 3)", steps=6)
+    study.coordinator.notes.clear()
+    study.start_sites(Policy(), [0])
+    with pytest.raises(SetupError, match="could become too short"):
+        study.serve(may_change=True)
+    study._futures.clear()
+    study.coordinator.notes.clear()
+    study.text = write_scheme(LOCAL, steps=6).replace("0.03", "0.01")
+    assert study.train(Policy(), may_change=True).steps == 6
 
 
 @pytest.mark.slow
@@ -199,3 +218,21 @@ def test_a_step_that_is_trained_again_has_the_new_settings():
     ]
     record.add_saved(8, "h", None)
     assert [*map(record.find_meta, (4, 6, 8))] == ["first", "second", "new"]
+
+
+@pytest.mark.slow
+def test_a_run_whose_codec_is_now_refused_goes_on_with_another(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(sparse_updates, "_can_be_sparse", lambda *_: False)
+        study = Consortium(
+            tmp_path, write_scheme(COARSE, sites=3, steps=2), monkeypatch
+        )
+        study.train()
+    with pytest.raises(SchemeError, match="D213"):
+        study.serve()
+    study.text = write_scheme(
+        COARSE.replace("qsgd(bits = 2)", "int8"), sites=3, steps=4
+    )
+    study.coordinator.notes.clear()
+    assert study.train(may_change=True).steps == 4
+    assert [x["step"] for x in list_changes(study.run_dir)] == [2]
