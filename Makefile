@@ -2,7 +2,7 @@
 #
 #   make demo                     train on the digits over 8 virtual devices
 #   make test                     the cheap tests, and a whole run on each engine
-#   make test-merge               all other tests but the slow ones
+#   make test-merge               all other tests but the slow ones; TESTS=... selects
 #   make durations                measure anew which tests are cheap
 #   make test-share               a share of the slow ones; .ci/share says which
 #   make next-share               advance that number, once for each merge
@@ -27,10 +27,12 @@ WITH_TORCH = PYTHONPATH="$(CURDIR)/$<"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
 .PHONY: demo compilers quick test test-merge durations test-share next-share test-all
-.PHONY: check docs bench frontier format clean
+.PHONY: environment check docs bench frontier format clean
 
 demo: $(STAMP)
 	$(BIN)/diamondc run examples/digits.diamond --out $(RUN)
+
+environment: $(STAMP)
 
 # What was compiled is kept for the next time.
 quick test test-merge: export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
@@ -42,7 +44,7 @@ test: $(STAMP)
 	$(PYTEST) -m "not slow and not merge"
 
 test-merge: $(STAMP)
-	$(PYTEST) -m merge
+	$(PYTEST) -m merge $(TESTS)
 
 # A case may be cheap only because a costly one has compiled for it. The second run, which
 # lacks the costly ones, finds those.

@@ -15,7 +15,7 @@ from diamond.runtime.failures import SetupError
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "orbax")
 # The versions in requirements.lock, which is not installed with the package.
-LOCKED_JAX = "0.10.2" if sys.version_info < (3, 12) else "0.12.0.1"
+LOCKED_JAX = "0.10.2" if sys.version_info < (3, 12) else "0.12.1"
 LOCKED_VERSIONS = {
     "jax": LOCKED_JAX,
     "jaxlib": LOCKED_JAX,

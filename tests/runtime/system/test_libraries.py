@@ -225,6 +225,19 @@ def test_every_range_has_an_end_and_holds_the_lock():
     assert "0.12.2" not in ranges["jax"]
 
 
+@pytest.mark.parametrize("name", ["jax", "jaxlib"])
+@pytest.mark.parametrize(("python", "bound"), [("3.11", ">="), ("3.12", "<=")])
+def test_the_lock_has_the_oldest_and_the_newest_jax(name, python, bound):
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    ranges = {x.name: x.specifier for x in map(Requirement, project["dependencies"])}
+    locked = [
+        version
+        for pin, version in read_lock()
+        if pin.name == name and pin.marker.evaluate({"python_version": python})
+    ]
+    assert locked == [each.version for each in ranges[name] if each.operator == bound]
+
+
 def test_the_command_and_the_package_tell_one_version(capsys):
     assert run_guarded(diamondc, ["--version"]) == 0
     assert capsys.readouterr().out == f"diamondc {diamond.__version__}\n"
