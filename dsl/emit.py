@@ -82,10 +82,9 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     for replicas in scheme.replicas:
         axis = tree.Name(replicas.axis)
         yield _build_block("replicas", build_body(replicas), over=axis)
-    if scheme.distill is not None:
-        yield _build_block("distill", build_body(scheme.distill))
-    if scheme.policy is not None:
-        yield _build_block("policy", build_body(scheme.policy))
+    for word, settings in (("distill", scheme.distill), ("policy", scheme.policy)):
+        if settings is not None:
+            yield _build_block(word, build_body(settings))
     if scheme.vary:
         yield _build_block("vary", map(_build_domain, scheme.vary))
 

@@ -10,6 +10,7 @@ limits on files, columns and rows on the data, so the runtime enforces those.
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality.exchanges.masks import check_roster
 from diamond.dsl.legality.exchanges.policy import check_exchanges
 from diamond.dsl.legality.finding import Finding, PathLabel, report_violation
 from diamond.dsl.legality.privacy import check_budget
@@ -30,11 +31,12 @@ from diamond.dsl.vocabulary.sums import KMeans, learns_by_sums
 
 def check_policy(scheme: Scheme) -> Iterator[Finding]:
     """Checks inter-site communication against `scheme.policy`, if there is one."""
-    yield from check_budget(scheme)
-    if scheme.policy is not None:
-        yield from check_window(scheme, scheme.policy)
-    axis = find_inter_site_axis(scheme)
-    if scheme.policy is None or axis is None:
+    if scheme.policy is None:
+        return
+    yield from check_budget(scheme, scheme.policy)
+    yield from check_window(scheme, scheme.policy)
+    yield from check_roster(scheme.policy.roster)
+    if (axis := find_inter_site_axis(scheme)) is None:
         return
     # A policy only covers exchanges between replicas, so no parallelism strategy may
     # span the sites.

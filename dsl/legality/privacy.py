@@ -20,13 +20,7 @@ from diamond.dsl.vocabulary.consistency import ByLoss, Local, Synchronous
 from diamond.dsl.vocabulary.data import Table, Text
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.models import ResNet
-from diamond.dsl.vocabulary.parallelism import (
-    Ensemble,
-    Expert,
-    Population,
-    Rows,
-    Zero,
-)
+from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Population, Rows, Zero
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.queries.roles import (
     find_person_column,
@@ -129,14 +123,14 @@ def _iter_unbuilt(scheme: Scheme) -> Iterator[Conflict]:
         yield ("train", "offload"), reason, "use `offload = optimizer`"
 
 
-def check_budget(scheme: Scheme) -> Iterator[Finding]:
+def check_budget(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
     """Checks that a run's privacy guarantee is within the budget of its policy.
 
     The policy's `epsilon` and `delta` limit all runs on the data together. This check
     sees only one run, and the runtime adds up what all runs have spent.
     """
-    policy, train = scheme.policy, scheme.train
-    if policy is None or not (policy.epsilon or policy.delta or policy.group):
+    train = scheme.train
+    if not (policy.epsilon or policy.delta or policy.group):
         return
     labels = ((("policy", "epsilon"), "the policy"),)
     if policy.epsilon is None or policy.delta is None:

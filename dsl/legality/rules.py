@@ -125,7 +125,6 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     sites.check_proximal,
     policy.check_policy,
     masks.check_masks,
-    masks.check_roster,
     redundancy.check_quorum,
     redundancy.check_missed_rounds,
     redundancy.check_coded_groups,
@@ -217,7 +216,6 @@ SUMS_RULES: tuple[Rule, ...] = (
     training.check_unreached_intervals,
     policy.check_policy,
     masks.check_masks,
-    masks.check_roster,
 )
 
 # These rules are skipped if the scheme counts in epochs or tokens, because the number

@@ -242,15 +242,14 @@ class Search(Standings):
 
     def check_budget(self, trial: Trial, scheme: Scheme) -> str | None:
         """Ends the search, and says why, if a trial would exceed the privacy budget."""
-        privacy, policy = scheme.train.privacy, scheme.policy
-        if privacy is None or policy is None:
+        if (privacy := scheme.train.privacy) is None:
             return None
         # A paused trial has already booked its budget, which must not count twice. The
         # ledger in the trial's own directory has the name of that booking.
         own = next(iter(read_ledger(self.find_run(trial) / PRIVACY_FILE).runs), "")
         ledger = read_ledger(self.directory / PRIVACY_FILE)
         booking = Booking(privacy.epsilon, privacy.delta, 0, {})
-        if name := ledger.find_exceeded(own, booking, policy):
+        if name := ledger.find_exceeded(own, booking, scheme.policy):
             self._is_exhausted = True
             total = ledger.count_spent(name, own) + getattr(booking, name)
             return f"raise the policy's `{name}` to {total:g}"

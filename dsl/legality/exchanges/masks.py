@@ -68,13 +68,12 @@ def check_masks(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_roster(scheme: Scheme) -> Iterator[Finding]:
+def check_roster(roster: str | None) -> Iterator[Finding]:
     """Rejects a policy's `roster` if it is malformed.
 
     A roster is a short code that identifies a set of sites. If a site's policy has one,
     the site takes part in masked sums only with exactly that set.
     """
-    roster = scheme.policy.roster if scheme.policy else None
     if roster is not None and not _ROSTER.fullmatch(roster):
         yield Finding(
             "D209",

@@ -172,8 +172,7 @@ def explain(
             policies=[*policies.values()],
             lacks_weights=lacks_weights,
         )
-        if policies:
-            _check_traffic(session, policies)
+        _check_traffic(session, policies)
         peaks = {}
         if certify:
             held_out = find_held_out(session)
