@@ -16,7 +16,8 @@ from jax.experimental import topologies
 
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.peak_memory import HeldOut, Peaks, compile_peaks
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import Peaks, compile_peaks
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes

@@ -11,7 +11,8 @@ Each device of the axis of `zero` gets one sequence.
 import argparse
 
 import diamond
-from diamond.compiler.program.peak_memory import HeldOut, describe_peaks
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.dsl.load import load_text
 from diamond.runtime import targets
 from diamond.runtime.tasks.task import make_task

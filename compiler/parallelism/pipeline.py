@@ -128,18 +128,15 @@ from diamond.compiler.parallelism.stages.stage import (
     write_slot,
 )
 from diamond.compiler.parallelism.stages.ticks import Instructions, split_ticks
-from diamond.compiler.plan import MeshAxis, find_strategy_axis
+from diamond.compiler.plan import MeshAxis, iter_strategy_axes
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
 
 def count_microbatches(axes: Sequence[MeshAxis]) -> int:
     """Returns the number of pipeline microbatches, or 1 without a pipeline."""
-    axis = find_strategy_axis(axes, vocabulary.Pipeline)
-    if axis is None:
-        return 1
-    assert isinstance(axis.strategy, vocabulary.Pipeline)
-    return axis.strategy.microbatches
+    pipelines = iter_strategy_axes(axes, vocabulary.Pipeline)
+    return next((pipeline.microbatches for _, pipeline in pipelines), 1)
 
 
 def pipeline_value_and_grad(

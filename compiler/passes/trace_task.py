@@ -215,7 +215,8 @@ def _trace_shapes(
     """
     params = trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
-    is_stacked, path = task.pipeline_parts is not None, task.block_use.path
+    is_stacked = bool(task.stage_blocks)
+    path = task.block_use.path
     # A user's optimizer is written for the model's blocks, and knows of no padding.
     unpadded = (
         drop_padding(params, sum(task.stage_blocks), path) if is_stacked else params

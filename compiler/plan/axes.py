@@ -7,11 +7,14 @@ devices of the inner axes at that index.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.parallelism import DataParallel
+
+StrategyT = TypeVar("StrategyT", bound=vocabulary.Strategy)
 
 # Logical name of the leading dim of parameters that are stacked across layers.
 LAYERS = "layers"
@@ -65,6 +68,15 @@ class MeshAxis:
         return isinstance(self.strategy, vocabulary.Sequence)
 
 
+def iter_strategy_axes(
+    axes: Sequence[MeshAxis], strategy: type[StrategyT]
+) -> Iterator[tuple[MeshAxis, StrategyT]]:
+    """Yields the mesh axis of a strategy with its settings, unless it has size 1."""
+    for axis in axes:
+        if isinstance(axis.strategy, strategy) and axis.size > 1:
+            yield axis, axis.strategy
+
+
 def find_strategy_axis(
     axes: Sequence[MeshAxis], strategy: type[vocabulary.Strategy]
 ) -> MeshAxis | None:
@@ -75,10 +87,7 @@ def find_strategy_axis(
         >>> find_strategy_axis([MeshAxis("site", 4), host], vocabulary.Zero).name
         'host'
     """
-    for axis in axes:
-        if isinstance(axis.strategy, strategy) and axis.size > 1:
-            return axis
-    return None
+    return next((axis for axis, _ in iter_strategy_axes(axes, strategy)), None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Callable, Mapping
 
 from diamond.compiler.plan import Plan, select_busiest_traffic
+from diamond.compiler.plan.axes import iter_strategy_axes
 from diamond.compiler.plan.plan import DueExchanges, find_due_exchanges
 from diamond.dsl.vocabulary import Population
 
@@ -47,11 +48,10 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
 
     def count_step(step: int) -> dict[str, int]:
         sent_bytes = count_bytes(find_due_exchanges(plan, step))
-        for axis in plan.axes:
-            if isinstance(axis.strategy, Population):
-                copies = plan.copies[: axis.strategy.count_copies(axis.size, step)]
-                size = sum(message.wire_bytes(axis.size) for message in copies)
-                return sent_bytes | {axis.name: round(size)}
+        for axis, population in iter_strategy_axes(plan.axes, Population):
+            copies = plan.copies[: population.count_copies(axis.size, step)]
+            size = sum(message.wire_bytes(axis.size) for message in copies)
+            sent_bytes = sent_bytes | {axis.name: round(size)}
         return sent_bytes
 
     return count_step

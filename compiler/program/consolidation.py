@@ -8,7 +8,6 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_member_axis
-from diamond.compiler.parallelism.population import find_population_axis
 from diamond.compiler.program.buffer_views import reshape_shards, view_one_replica
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.frozen import find_frozen_tensors
@@ -31,10 +30,7 @@ class Consolidation:
         self._num_member_dims = 1 if find_member_axis(context.plan.axes) else 0
         self._num_leading_dims = len(context.replica_dims.params)
         self._dims = tuple(range(self._num_member_dims, self._num_leading_dims))
-        specs = context.specs.one_replica, context.specs.one_replica_variables
-        if axis := find_population_axis(context.plan.axes):
-            # Its members start as one model, and have become several.
-            specs = jax.tree.map(lambda spec: PartitionSpec(axis.name, *spec), specs)
+        specs = context.specs.consolidated, context.specs.consolidated_variables
         params, variables = context.make_shardings(specs)
         trained, self._frozen_shardings = context.frozen.split(params)
         self._shardings = trained, variables

@@ -19,7 +19,7 @@ from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_opti
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
-from diamond.compiler.parallelism.rows import ROUTES, make_routes_shape
+from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.batches import find_local_rows, put_global_array
@@ -30,7 +30,7 @@ from diamond.compiler.program.estimation.abstract_step import AbstractStep
 from diamond.compiler.program.loss_periods import make_periods
 from diamond.compiler.program.measure import make_mesh_measure
 from diamond.compiler.step.context import StepContext, make_context
-from diamond.compiler.step.lookups import Router, find_host
+from diamond.compiler.step.lookups import find_host, make_router
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.privacy.private import make_secret_shapes
@@ -105,7 +105,7 @@ class Executables:
             compiler_options=get_compiler_options(mesh),
         )
         self.measure_locally: Callable[[Params, Any], Metrics] = jax.jit(task.measure)
-        self._router = Router(plan, task) if plan.tables else None
+        self._router = make_router(plan, task)
         self.population = find_population_axis(plan.axes)
 
     @pause_collector()
@@ -242,13 +242,12 @@ class Executables:
         return self.frozen.join_state(run(arrays, frozen), frozen)
 
     def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
-        """Implements `Program.copy_member`."""
-        assert self.population is not None
+        """Implements `Program.copy_member`. A population has the outermost axis."""
         arrays, frozen = self.frozen.split_state(state.arrays)
         average, shared = None, None
         if state.average is not None:
             average, shared = self.frozen.split(state.average)
-        is_target = np.isin(range(self.population.size), targets)
+        is_target = np.isin(range(self._context.plan.axes[0].size), targets)
         arrays, average = self.member_copy(
             copy_shared((arrays, average)), np.int32(source), is_target
         )
@@ -258,8 +257,8 @@ class Executables:
     @cached_property
     def member_copy(self) -> jax.stages.Compiled:
         """The executable behind `copy_member`. What is frozen is equal, and stays."""
-        axis, context = self.population, self._context
-        assert axis is not None
+        context = self._context
+        axis = context.plan.axes[0]
         arrays = self._single_mesh_arrays
         shapes: Any = self.frozen.omit(arrays), None
         specs: Any = self.frozen.omit(context.specs.state), None
@@ -281,6 +280,11 @@ class Executables:
         )
         ranks = np.int32(0), np.zeros(axis.size, bool)
         return compile_traced(jitted.trace(shapes, *ranks), self._mesh)
+
+    def place_locally(self, params: Params, device: jax.Device | None) -> Params:
+        """Returns NumPy parameters in the form for many calls of `measure_locally`."""
+        # They would otherwise travel to the device again for every call.
+        return jax.device_put(params, device)
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""
@@ -319,16 +323,14 @@ class Executables:
 
     def route(self, batch: Mapping[str, Any]) -> dict[str, jax.Array]:
         """Returns what the host derives from a batch for its step: routes of rows."""
-        if self._router is None:
-            return {}
-        arrays = {k: np.asarray(batch[k], x.dtype) for k, x in self.examples.items()}
-        routes, like = self._router.route(arrays), self.batch[ROUTES]
-        return {ROUTES: put_global_array(routes, like.shape, like.sharding)}
+        return {
+            name: put_global_array(x, self.batch[name].shape, self.batch[name].sharding)
+            for name, x in self._router.route(batch, self.examples).items()
+        }
 
     def check_examples(self, batch: Any) -> None:
         """Raises if the model cannot evaluate a batch of host arrays."""
-        if self._router is not None:
-            self._router.check_examples(batch)
+        self._router.check_examples(batch)
 
     @property
     def arrays(self) -> StateArrays:
@@ -368,7 +370,7 @@ class Executables:
         spans = [find_local_rows(x.shape, x.sharding) for x in self.examples.values()]
         rows = repeat_rows(self._context.plan.axes, self._context.plan.batch)
         start, stop = min(s.start for s in spans), max(s.stop for s in spans)
-        span = self._router.span if self._router else 1
+        span = self._router.span
         return rows if start % span or stop % span else rows[start:stop]
 
 

@@ -98,13 +98,9 @@ def trace_model(task: Task) -> Params:
 
 def find_model_specs(context: StepContext) -> Params:
     """Returns how an evaluation shards the parameters and the model's variables."""
-    members = find_member_axis(context.plan.axes)
     stages = find_strategy_axis(context.plan.axes, Pipeline)
-    leading = [members.name] if members else []
-    params = context.specs.one_replica
-    if members and not find_ensemble_axis(context.plan.axes):
-        # The members of a population start as one model, and have become several.
-        params = jax.tree.map(lambda spec: PartitionSpec(*leading, *spec), params)
+    params = context.specs.consolidated
+    leading = context.specs.consolidated_variables
 
     def find_spec(path: Any, _: Any) -> PartitionSpec:
         name = jax.tree_util.keystr(path, simple=True, separator="/")

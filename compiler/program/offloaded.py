@@ -189,6 +189,10 @@ class StreamedExecutables(OffloadedExecutables):
         local = tuple(map(jax.jit, sections))
         self.measure_locally = partial(_measure, local, path, jax.device_put)
 
+    def place_locally(self, params: Params, device: jax.Device | None) -> Params:
+        """Leaves the parameters on the host, from where each layer comes in turn."""
+        return params
+
     def _init_leaves(
         self, shardings: dict[int, Any], key: jax.Array
     ) -> dict[int, jax.Array]:
@@ -230,13 +234,7 @@ def cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, A
         return lambda member, batch: head(member[0], member[1], batch)
 
     # Of a member, its last layers and their input stand for its parameters.
-    parts = task.predictions and task.predictions._replace(
-        predict=cut_head(task.predictions.condense or task.predictions.predict),
-        condense=None,
-        model_metrics=cut_head(task.predictions.model_metrics),
-    )
-    heads = task._replace(measure=cut_head(task.measure), predictions=parts)
-    measure = make_measure(plan.axes, heads)
+    measure = make_measure(plan.axes, task, adapt=cut_head)
     return (
         jax.vmap(one.embed, (0, 1, None), 1),
         jax.vmap(one.block, (0, 1, None, None), 1),

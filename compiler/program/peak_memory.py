@@ -6,42 +6,26 @@ program allocates. `estimate_peaks` takes the latter from a trace, which needs n
 `compile_peaks` asks XLA's compiler for it. Neither runs anything.
 """
 
-import math
-from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
-from jax.sharding import AbstractDevice, Mesh, PartitionSpec
+from jax.sharding import AbstractDevice, Mesh
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options, make_abstract_mesh
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.offload.layers import IN_UPDATE
-from diamond.compiler.offload.sections import select_block
-from diamond.compiler.parallelism.ensemble import find_member_axis
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.compiler.passes.count_memory import (
-    AVERAGE,
-    count_bytes,
-    list_stored_tensors,
-)
+from diamond.compiler.passes.count_memory import AVERAGE
 from diamond.compiler.plan import TEMPORARIES, Plan
-from diamond.compiler.program.batches import split_examples
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
-from diamond.compiler.program.evaluation import count_site_rows
 from diamond.compiler.program.executables import add_shardings, ignores_key
-from diamond.compiler.program.measure import (
-    find_model_specs,
-    make_mesh_measure,
-    trace_model,
-)
-from diamond.compiler.program.offloaded import cut_measure, cut_mesh_measure
-from diamond.compiler.step.by_layer import name_layers
+from diamond.compiler.program.footprints import CountFn, HeldOut, count_shard_bytes
+from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.lower import Lowering
-from diamond.compiler.step.task import BatchShapes, Task, resize_batch
+from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes, format_table
 
 # The bytes of each program, by a key of `LABELS`. A JSON report has the same keys.
@@ -52,20 +36,6 @@ LABELS = {
     "step": "a step",
     "evaluating": "evaluating",
 }
-# `(function, arguments, specs of its results) -> bytes beyond the arguments`.
-CountFn = Callable[[Callable[..., Any], tuple[Any, ...], Any], int]
-
-
-class HeldOut(NamedTuple):
-    """What a run evaluates.
-
-    Attributes:
-        num_examples: The number of held-out examples, which may be 0.
-        is_by_site: Whether each site evaluates its own, on one of its devices.
-    """
-
-    num_examples: int
-    is_by_site: bool = False
 
 
 @pause_collector()
@@ -91,7 +61,7 @@ def estimate_peaks(
         # left out where it shards the layers, and otherwise divided by their examples.
         if all(equation.primitive.name != "shard_map" for equation in jaxpr.eqns):
             peak = 0 if plan.partitioned_axes else peak // plan.num_batch_shards
-        return peak + _count_shard_bytes(add_shardings(results, specs, context.mesh))
+        return peak + count_shard_bytes(add_shardings(results, specs, context.mesh))
 
     peaks = _count_start(context, None) | {"step": count_peak_bytes(plan)}
     return peaks | _count_evaluation(context, shapes, held_out, estimate)
@@ -158,38 +128,12 @@ def count_state_bytes(plan: Plan) -> int:
     return sum(item.bytes for item in held if not item.is_on_host)
 
 
-def _count_shard_bytes(arrays: Any) -> int:
-    """Returns a device's part of a tree of sharded `ShapeDtypeStruct`s."""
-    return sum(
-        math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
-        for x in jax.tree.leaves(arrays)
-    )
-
-
-def _count_trained_bytes(context: StepContext) -> int:
-    """Returns a device's part of the parameters that are not frozen."""
-    tensors = enumerate(list_stored_tensors(context.plan))
-    count = sum(x.elements for i, x in tensors if i not in context.frozen.indices)
-    return count * (8 if context.plan.precision == "fp64" else 4)
-
-
 def _count_start(context: StepContext, count: CountFn | None) -> Peaks:
     """Returns the peak before step 0. Without `count`, sampling has no temporaries."""
     plan, init = context.plan, Lowering(context).sample_params
     specs = jax.tree.leaves(context.specs.one_replica)
-    # The parameters are made first, and the state then copies the trained ones.
-    peak, parts = count_state_bytes(plan), [list(range(len(specs)))]
-    if plan.offload == "parameters":
-        # Layers come to the device one at a time, and the blocks are all alike.
-        layers, path = name_layers(plan), context.task.block_use.path
-        names = [name for name in layers if not name.startswith(f"{path}/")]
-        names = list(dict.fromkeys([*names, f"{path}/0"]))
-        parts = [[i for i, x in enumerate(layers) if x == name] for name in names]
-        peak += sum(item.bytes for item in plan.memory if item.name == IN_UPDATE)
-    elif plan.tables:  # They are written where they stay, which may be the host.
-        parts = [] if plan.has_host_tables else parts
-    else:
-        peak += _count_trained_bytes(context)
+    footprint = choose_placement(plan).footprint
+    peak = count_state_bytes(plan) + footprint.count_start_bytes(context)
 
     def init_part(part: list[int], key: jax.Array) -> list[jax.Array]:
         initial = jax.tree.leaves(init(key))
@@ -200,7 +144,7 @@ def _count_start(context: StepContext, count: CountFn | None) -> Peaks:
     # there is no program to compile. If others are sampled beside them, as adapters
     # are, `init` returns zeros for the loaded ones, which thus count in its peak too.
     if count is not None and not ignores_key(init, key):
-        for part in parts:
+        for part in footprint.list_sampled(context):
             sample, own = partial(init_part, part), [specs[index] for index in part]
             peak = max(peak, count(sample, (key,), own))
     return {"loading" if context.task.load_weights else "initializing": peak}
@@ -210,67 +154,8 @@ def _count_evaluation(
     context: StepContext, shapes: BatchShapes, held_out: HeldOut, count: CountFn
 ) -> Peaks:
     """Returns the peak of an evaluation, or nothing if the devices run none."""
-    plan, task, mesh = context.plan, context.task, context.mesh
-    if not held_out.num_examples or plan.has_host_tables:
+    if not held_out.num_examples:
         return {}
-    held, model = count_state_bytes(plan), trace_model(task)
-    if held_out.is_by_site and plan.offload != "parameters":
-        rows = count_site_rows(plan, task)
-        batch = resize_batch(shapes, len(next(iter(shapes.values()))), rows)
-        # With nothing sharded, each device computes what the one of a site would.
-        arguments = add_shardings((model, batch), PartitionSpec(), mesh)
-        measure = context.shard_map(task.measure, PartitionSpec(), PartitionSpec())
-        peak = count_bytes(model) + count(measure, arguments, PartitionSpec())
-        return {"evaluating": held + peak}
-
-    if members := find_member_axis(plan.axes):
-        model = jax.tree.map(lambda x: x.update(shape=(members.size, *x.shape)), model)
-    model = add_shardings(model, find_model_specs(context), mesh)
-    batches = _list_batches(context, shapes, held_out.num_examples)
-    if plan.offload == "parameters":
-        peaks = [_count_sections(context, model, batch, count) for batch in batches]
-        return {"evaluating": held + max(peaks)}
-    # A mean over replicas is a copy of the trained parameters, and so is a running
-    # average that has to be gathered. Otherwise the state's own arrays are evaluated.
-    specs = context.specs
-    is_gathered = plan.average_decay is not None and specs.owned != specs.state.params
-    if is_gathered or len(context.replica_dims.params) > bool(members):
-        held += _count_trained_bytes(context)
-    measure = make_mesh_measure(context)
-    peaks = [count(measure, (model, batch), PartitionSpec()) for batch in batches]
-    return {"evaluating": held + max(peaks)}
-
-
-def _list_batches(
-    context: StepContext, shapes: BatchShapes, num_examples: int
-) -> list[Any]:
-    """Returns the sharded shapes of the batches that `evaluate_examples` forms."""
-    size, specs = len(next(iter(shapes.values()))), context.specs.for_evaluation(shapes)
-    sizes = {size}
-    if context.task.measures_batches:  # The last batch is then not padded.
-        sizes = set(map(len, split_examples(num_examples, size, joins=True)))
-    return [
-        add_shardings(
-            resize_batch(shapes, size, rows),
-            specs if rows == size else PartitionSpec(),
-            context.mesh,
-        )
-        for rows in sizes
-    ]
-
-
-def _count_sections(
-    context: StepContext, model: Any, batch: Any, count: CountFn
-) -> int:
-    """Returns the peak of an evaluation that fetches one block at a time."""
-    whole = cut_measure(context.plan, context.task, batch)
-    (embed, block, head), spec = cut_mesh_measure(context, whole)
-    layers = select_block(model, 0, context.task.block_use.path)
-    index = jax.ShapeDtypeStruct((), "int32")
-    x = add_shardings(jax.eval_shape(embed, layers, None, batch), spec, context.mesh)
-    # The next block arrives while one computes.
-    return _count_shard_bytes([layers, layers[BLOCKS], x]) + max(
-        count(embed, (layers, None, batch), spec),
-        count(block, (layers, x, batch, index), spec),
-        count(head, (layers, x, batch), PartitionSpec()),
-    )
+    footprint = choose_placement(context.plan).footprint
+    peaks = footprint.count_evaluation(context, shapes, held_out, count)
+    return {"evaluating": count_state_bytes(context.plan) + max(peaks)} if peaks else {}

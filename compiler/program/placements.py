@@ -6,13 +6,23 @@ further case, since it may be too large to hold twice. The ordinary `Executables
 a copy of every trained parameter when asked for the model, whereas those for such
 tables can return the state's own arrays. A table lives on the devices, or on the host,
 from where each step fetches only the rows that it needs. Each case has its own class of
-`Executables`, which holds the compiled programs of a step.
+`Executables`, which holds the compiled programs of a step, and its own `Footprint`.
 """
 
+from typing import NamedTuple
+
 from diamond.compiler.plan import Plan
+from diamond.compiler.program import footprints
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.offloaded import OffloadedExecutables, StreamedExecutables
 from diamond.compiler.program.row_executables import HostRowExecutables, RowExecutables
+
+
+class Placement(NamedTuple):
+    """The class that compiles and runs a plan's steps, and the memory that it needs."""
+
+    executables: type[Executables]
+    footprint: footprints.Footprint
 
 
 def choose_executables(plan: Plan) -> type[Executables]:
@@ -21,9 +31,17 @@ def choose_executables(plan: Plan) -> type[Executables]:
     One case is left to the caller. If exchanges are to run in the background while
     later steps compute, it uses `OverlappedExecutables` and does not call this.
     """
-    if plan.offload != "none":
-        is_streamed = plan.offload == "parameters"
-        return StreamedExecutables if is_streamed else OffloadedExecutables
-    if plan.tables:
-        return HostRowExecutables if plan.has_host_tables else RowExecutables
-    return Executables
+    return choose_placement(plan).executables
+
+
+def choose_placement(plan: Plan) -> Placement:
+    """Returns all that depends on where a plan's state lives."""
+    if plan.offload == "parameters":
+        return Placement(StreamedExecutables, footprints.StreamedFootprint())
+    if plan.offload == "optimizer":
+        return Placement(OffloadedExecutables, footprints.OffloadedFootprint())
+    if not plan.tables:
+        return Placement(Executables, footprints.Footprint())
+    if plan.has_host_tables:
+        return Placement(HostRowExecutables, footprints.HostRowFootprint())
+    return Placement(RowExecutables, footprints.RowFootprint())

@@ -47,7 +47,8 @@ from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explanation.explain import explain
 from diamond.compiler.program.explanation.explain_runs import describe_times
-from diamond.compiler.program.peak_memory import HeldOut, describe_peaks, estimate_peaks
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import describe_peaks, estimate_peaks
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
 from diamond.compiler.step.shared_arrays import copy_shared
@@ -368,6 +369,8 @@ class Program:
     @_in_own_precision
     def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
         """Gives members of a population all state of another one. Donates `state`."""
+        if self.executables.population is None:
+            raise ValueError("there are no members to copy: add a `population`")
         return self.executables.copy_member(self._place(state), source, targets)
 
     @_in_own_precision

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding
 
-from diamond.compiler.offload.turns import DEVICE, HOST, move
+from diamond.compiler.offload.turns import HOST, move
 from diamond.compiler.step.state import State
 
 
@@ -52,10 +52,10 @@ def _is_on_mesh(leaf: Any) -> bool:
 
 
 def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Array:
+    assert target.sharding is not None
     if _is_on_mesh(leaf):
         # It may come from a program with another `offload`.
-        is_offloaded = getattr(target.sharding, "memory_kind", None) == HOST
-        return move(leaf, HOST if is_offloaded else DEVICE)
+        return move(leaf, target.sharding.memory_kind)
     array = np.asarray(leaf)
     if array.dtype.kind == "V" and array.itemsize == target.dtype.itemsize:
         array = array.view(target.dtype)  # `np.savez` forgets types such as bfloat16.
@@ -66,7 +66,6 @@ def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Arra
             f"program has {target.dtype}{list(target.shape)}: compile the scheme and "
             "model that it was saved with"
         )
-    assert target.sharding is not None
     # A CPU would otherwise share the caller's memory, which the next step overwrites.
     return jax.make_array_from_callback(
         array.shape, target.sharding, lambda index: np.array(array[index])

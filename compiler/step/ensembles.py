@@ -36,7 +36,11 @@ def init_per_member(init: InitFn, num_members: int) -> InitFn:
 
 
 def make_measure(
-    axes: Sequence[MeshAxis], task: Task, *, is_by_device: bool = False
+    axes: Sequence[MeshAxis],
+    task: Task,
+    *,
+    is_by_device: bool = False,
+    adapt: Callable[[Any], Any] = lambda function: function,
 ) -> MeasureFn:
     """Returns the evaluation function, `(params, batch) -> per-example metrics`.
 
@@ -50,12 +54,15 @@ def make_measure(
         task: Model and metrics, already validated by `check_consolidation`.
         is_by_device: Whether the function runs inside `shard_map`, where it takes the
             parameters of one member, and gathers the results of the others.
+        adapt: Wraps each function of one member's `(params, batch)`, for a caller that
+            passes something else in place of the parameters.
     """
     axis = find_member_axis(axes)
     if axis is None:
         return task.measure
 
     def map_members(function: Callable[..., Any], dim: int = 0) -> Callable[..., Any]:
+        function = adapt(function)
         if not is_by_device:
             return jax.vmap(function, (0, None), dim)
         return lambda *args: jax.lax.all_gather(function(*args), axis.name, axis=dim)

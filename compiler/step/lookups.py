@@ -14,6 +14,7 @@ from jax.extend.core import get_opaque_trace_state
 from diamond.compiler.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.rows import (
+    ROUTES,
     RowSubset,
     check_row_numbers,
     find_rows_axis,
@@ -75,6 +76,24 @@ def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Arr
     return _record_lookups(_get_loss(task), paths, zeros, zeros, batch)[1]
 
 
+def make_router(plan: Plan, task: Task) -> "Router | NoRouter":
+    """Returns what finds, on the host, the rows of tables that a batch looks up."""
+    return Router(plan, task) if plan.tables else NoRouter()
+
+
+class NoRouter:
+    """Stands in for the `Router` of a model that has no tables by rows."""
+
+    span = 1
+
+    def check_examples(self, batch: Batch) -> None:
+        """Accepts any examples."""
+
+    def route(self, batch: Batch, shapes: BatchShapes) -> dict[str, np.ndarray]:
+        """Returns no arrays."""
+        return {}
+
+
 class Router:
     """Finds the rows of a step's examples on the host, and where each has to go.
 
@@ -102,14 +121,17 @@ class Router:
 
         self._find_ids = jax.jit(find_ids)
 
-    def route(self, batch: dict[str, np.ndarray]) -> np.ndarray:
-        """Returns the `ROUTES` of the devices that get these examples.
+    def route(self, batch: Batch, shapes: BatchShapes) -> dict[str, np.ndarray]:
+        """Returns the `ROUTES` of the devices that get these examples, by that name.
+
+        `shapes` has the names and the dtypes of the arrays that a step takes.
 
         Raises:
             RowError: If a row does not exist, or a message has no room for it.
         """
+        arrays = {name: np.asarray(batch[name], x.dtype) for name, x in shapes.items()}
         with jax.default_device(find_host()):
-            lookups = list(map(np.asarray, self._find_ids(batch)))
+            lookups = list(map(np.asarray, self._find_ids(arrays)))
         pairs = list(zip(lookups, self._tables, strict=True))
         outer, size, inner, _ = lookups[0].shape
         groups = [
@@ -117,7 +139,7 @@ class Router:
             for i, j in np.ndindex(outer, inner)
         ]
         routes = np.reshape(groups, (outer, inner, size, -1)).swapaxes(1, 2)
-        return routes.reshape(outer * size * inner, -1)
+        return {ROUTES: routes.reshape(outer * size * inner, -1)}
 
 
 def make_row_finder(

@@ -37,10 +37,7 @@ from diamond.compiler.parallelism.pipeline import (
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.parallelism.zero_gather import (
-    ZeroGather,
-    are_blocks_alike,
-)
+from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
 from diamond.compiler.plan import (
     MeshAxis,
     TableSpec,
@@ -412,7 +409,6 @@ def _make_pipeline(
             "only the last stage computes the loss; support for this is not built yet: "
             "use `zero`"
         )
-    assert task.pipeline_parts is not None
     pooled_axes = find_pooled_axes(task, axes)
     parts = task.pipeline_parts(groups, pooled_axes)
     pipeline = pipeline_value_and_grad(axis, task.stage_blocks, parts, loss_scale)

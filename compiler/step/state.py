@@ -15,7 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis, find_member_axis
 from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
@@ -139,6 +139,9 @@ class ArraySpecs(NamedTuple):
         owned: Parameters sharded as the optimizer updates them, with replica dims.
         one_replica: Parameters without replica dims, except for an ensemble's.
         one_replica_variables: The corresponding spec for non-parameter variables.
+        consolidated: Like `one_replica`, but also with the dim of a population, whose
+            members start as one model and have become several.
+        consolidated_variables: The corresponding spec for non-parameter variables.
         per_replica: Parameter-shaped arrays with a dim for every replica axis, such as
             gradients that have not been averaged yet.
         batch: Arrays of a training batch, other than the model input.
@@ -153,6 +156,8 @@ class ArraySpecs(NamedTuple):
     owned: Params
     one_replica: Params
     one_replica_variables: PartitionSpec
+    consolidated: Params
+    consolidated_variables: PartitionSpec
     per_replica: Params
     batch: PartitionSpec
     inputs: PartitionSpec
@@ -205,6 +210,8 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     features = find_strategy_axis(plan.axes, vocabulary.Features)
     ensemble = find_ensemble_axis(plan.axes)
     ensemble_axes = (ensemble.name,) if ensemble else ()
+    members = find_member_axis(plan.axes)
+    member_axes = (members.name,) if members else ()
     eval_axes = tuple(name for name in batch_axes if name not in ensemble_axes) or None
     # The members of a population have the same examples, but losses of their own.
     metric_axes = {*batch_axes, *token_axes, *plan.replica_axes} - plan.partitioned_axes
@@ -220,6 +227,8 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
         owned=owned,
         one_replica=_make_param_specs(params, ensemble_axes, stored),
         one_replica_variables=PartitionSpec(*ensemble_axes),
+        consolidated=_make_param_specs(params, member_axes, stored),
+        consolidated_variables=PartitionSpec(*member_axes),
         per_replica=_make_param_specs(params, plan.replica_axes, plan.tensors),
         batch=batch,
         inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,

@@ -253,6 +253,11 @@ class OptimizerTraits(NamedTuple):
     is_elementwise: bool = False
 
 
+def refuse_pipeline_parts(*_: Any) -> PipelineParts:
+    """Stands in for the `pipeline_parts` of a task whose model has no stages."""
+    raise ValueError("the task was made for a scheme without a `pipeline`")
+
+
 class Task(NamedTuple):
     """A model, a loss and an optimizer as device-agnostic pure functions.
 
@@ -273,8 +278,8 @@ class Task(NamedTuple):
         whole_arrays: Those of a batch that a sharded loss reads with all their tokens.
         optimizer_traits: What is known of `optimizer`, and what else it can do.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
-            the axes that pool batch statistics. If set, the parameters of the model's
-            blocks are stacked.
+            the axes that pool batch statistics. Only a task with `stage_blocks` has
+            them, and the parameters of its model's blocks are stacked.
         predictions: `measure` split into stages. None for a user-defined loss, unless
             the scheme has an ensemble and the loss only calls the model once.
         routed_loss: The training loss of a mixture of experts on one device, with its
@@ -330,7 +335,7 @@ class Task(NamedTuple):
     export: Callable[[Params], Any] = lambda params: params
     sharded_loss: Callable[[ModelAxes], LossFn] | None = None
     optimizer_traits: OptimizerTraits = OptimizerTraits()
-    pipeline_parts: Callable[..., PipelineParts] | None = None
+    pipeline_parts: Callable[..., PipelineParts] = refuse_pipeline_parts
     predictions: Predictions | None = None
     routed_loss: Callable[[Params, Batch], Any] | None = None
     weighted_loss: Callable[[Params, Batch], Mean] | None = None
@@ -366,7 +371,7 @@ class Task(NamedTuple):
     @property
     def has_sharded_layers(self) -> bool:
         """Whether the model shards itself, and needs no partitioner of XLA."""
-        return any((self.sharded_loss, self.pipeline_parts))
+        return any((self.sharded_loss, self.stage_blocks))
 
     @property
     def gathers_batch(self) -> bool:
@@ -385,7 +390,6 @@ class Task(NamedTuple):
 
     def make_unsharded_parts(self, statistics_axes: tuple[str, ...]) -> PipelineParts:
         """Returns the embedding, a block and the head of a pipeline, for one device."""
-        assert self.pipeline_parts is not None
         return self.pipeline_parts(UNSHARDED, statistics_axes)
 
     def abstract_params(self) -> Params:

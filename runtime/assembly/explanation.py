@@ -12,12 +12,8 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.program.attention import describe_attention, list_attention
 from diamond.compiler.program.estimation.estimates import add_flops, describe_device
 from diamond.compiler.program.explanation.explain_runs import describe_times
-from diamond.compiler.program.peak_memory import (
-    HeldOut,
-    Peaks,
-    describe_peaks,
-    estimate_peaks,
-)
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import Peaks, describe_peaks, estimate_peaks
 from diamond.dsl.vocabulary import Table
 from diamond.dsl.vocabulary.queries.roles import (
     count_sites,

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
+from diamond.compiler.plan import iter_strategy_axes
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, join_words
@@ -138,10 +139,9 @@ def _suggest_hosts(
 def _warn_of_slow_pipeline(search: Search, best: Candidate, note: LogFn) -> None:
     """Warns if uncompressed activations cross a link slowly, and no codec was tried."""
     compute = search.get_run(best).step.compute
-    for axis in best.plan.axes:
+    for axis, pipeline in iter_strategy_axes(best.plan.axes, Pipeline):
         is_plain = (
-            isinstance(axis.strategy, Pipeline)
-            and axis.strategy.compression == NoCompression()
+            pipeline.compression == NoCompression()
             and f"parallelism.{axis.name}.compression" not in best.values
         )
         if not is_plain or not axis.bandwidth:

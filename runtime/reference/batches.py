@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.dsl.vocabulary.queries.experts import find_experts
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.runtime.reference.shards import count_devices, find_strategy
 
 Batch = Mapping[str, Any]  # Named arrays with a common leading dim of examples.
@@ -88,7 +89,9 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
         if count_devices(scheme, Tensor, Sequence, Expert) > 1:
             return count_devices(scheme, Rows)  # XLA's axes compute as one device.
     elif (
-        task.routed_loss or find_strategy(scheme, Expert) or has_pipeline_codec(scheme)
+        task.routed_loss
+        or find_strategy(scheme, Expert)
+        or list_compressed_pipelines(scheme)
     ):
         # Tokens compete for expert capacity, and share the statistics of a pipeline's
         # codec, within one microbatch of one device. ZeRO's codec needs a part for each
@@ -100,11 +103,13 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
     return count_devices(scheme, Zero, Rows) if is_compressed or has_variables else 1
 
 
-def has_pipeline_codec(scheme: Scheme) -> bool:
-    """Whether activations are compressed on their way between pipeline stages."""
-    pipeline = find_strategy(scheme, Pipeline)
-    is_compressed = pipeline is not None and pipeline.compression != NoCompression()
-    return is_compressed and count_devices(scheme, Pipeline) > 1
+def list_compressed_pipelines(scheme: Scheme) -> list[Pipeline]:
+    """Returns the pipeline, if any, that compresses activations between its stages."""
+    return [
+        pipeline
+        for _, pipeline in iter_active_strategies(scheme, Pipeline)
+        if pipeline.compression != NoCompression()
+    ]
 
 
 def order_microbatches(scheme: Scheme) -> list[int]:

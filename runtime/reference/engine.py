@@ -88,7 +88,10 @@ class ReferenceEngine:
         if scheme.train.precision == "fp64" and not has_fp64:
             raise ValueError("fp64 precision requires `jax_enable_x64`")
         self.scheme = scheme
-        self.task = gathered_loss.gather_over_members(pipeline.add_codec(scheme, task))
+        with_codec = task
+        for compressed in batches.list_compressed_pipelines(scheme):
+            with_codec = pipeline.add_codec(scheme, compressed, with_codec)
+        self.task = gathered_loss.gather_over_members(with_codec)
         # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
         sharding = make_replica_sharding(scheme, task.dims, task.tables)
@@ -355,7 +358,7 @@ class ReferenceEngine:
         num_parts = batches.count_batch_parts(self.scheme, self.task)
         order = batches.order_microbatches(self.scheme) if state.variables else [0]
         if self.task.weighted_loss is not None:
-            is_in_parts = batches.has_pipeline_codec(self.scheme)
+            is_in_parts = bool(batches.list_compressed_pipelines(self.scheme))
             key = FACTOR_KEY if is_in_parts else weighted_loss.SCALES
             shards = weighted_loss.add_loss_scales(
                 self.task, self.axes, trees[0], shards, num_parts * len(order), key

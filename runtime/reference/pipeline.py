@@ -76,19 +76,18 @@ def round_trip(codec: Cast | Int8 | Rotated, x: Array, *, is_gradient: bool) -> 
         return decoded.reshape(x.shape).astype(x.dtype)
 
 
-def add_codec(scheme: Scheme, task: Task) -> Task:
-    """Returns the task with the pipeline's codec in its training loss, if it has one.
+def add_codec(scheme: Scheme, pipeline: Pipeline, task: Task) -> Task:
+    """Returns the task with the pipeline's codec in its training loss.
 
     The new loss takes one microbatch. It already has the factor of a weighted loss in
     its value, and reads that factor from the batch.
     """
-    if not batches.has_pipeline_codec(scheme):
-        return task
-    make_parts = task.make_unsharded_parts
 
     def make_loss(statistics_axes: tuple[str, ...]) -> Callable[..., Any]:
-        parts = make_parts(statistics_axes)
-        return functools.partial(_compute_loss, scheme, task.stage_blocks, parts)
+        parts = task.make_unsharded_parts(statistics_axes)
+        return functools.partial(
+            _compute_loss, scheme, pipeline, task.stage_blocks, parts
+        )
 
     if task.variables is not None:
         return task._replace(variables=task.variables._replace(loss=make_loss))
@@ -117,6 +116,7 @@ def add_codec(scheme: Scheme, task: Task) -> Task:
 
 def _compute_loss(
     scheme: Scheme,
+    pipeline: Pipeline,
     stage_blocks: tuple[int, ...],
     parts: Any,
     params: Tree,
@@ -124,8 +124,6 @@ def _compute_loss(
     batch: Batch,
 ) -> Any:
     """Returns `((loss, aux), new variables)` for one microbatch."""
-    pipeline = find_strategy(scheme, Pipeline)
-    assert pipeline is not None
     params, variables = (_move(x, parts.path, _BLOCKS) for x in (params, variables))
     num_rows = len(jax.tree.leaves(params[_BLOCKS])[0])
     # Chunks are dealt to the stages in turn. The stack has equally many rows for each

@@ -27,7 +27,7 @@ from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.task import Batch, Params, Task, refuse_pipeline_parts
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.data import Dataset
@@ -159,7 +159,10 @@ def make_distillation_task(task: Task, options: Distill) -> Task:
 
     # The model-parallel variants would still compute the original loss, so drop them.
     return task._replace(
-        loss=loss, sharded_loss=None, pipeline_parts=None, stage_blocks=()
+        loss=loss,
+        sharded_loss=None,
+        pipeline_parts=refuse_pipeline_parts,
+        stage_blocks=(),
     )
 
 

@@ -28,7 +28,7 @@ from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.parallelism.stages.idle_time import find_idle_shares
 from diamond.compiler.parallelism.stages.schedules import make_table
-from diamond.compiler.plan import Plan, Work, find_strategy_axis
+from diamond.compiler.plan import Plan, Work, iter_strategy_axes
 from diamond.compiler.plan.plan import (
     DueExchanges,
     find_due_exchanges,
@@ -141,13 +141,12 @@ def _add_work(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
 
 def _add_idle_shares(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
     """Sets `plan.idle_shares` from the FLOPs of a pipeline's passes, if it has any."""
-    axis = find_strategy_axis(plan.axes, Pipeline)
-    if axis is None:
-        return plan
-    assert isinstance(axis.strategy, Pipeline)
-    table = make_table(axis.strategy, axis.size)
-    flops = count_part_flops(jaxpr, is_on_cpu=is_on_cpu)
-    return replace(plan, idle_shares=find_idle_shares(table, flops, plan.stage_blocks))
+    for axis, pipeline in iter_strategy_axes(plan.axes, Pipeline):
+        table = make_table(pipeline, axis.size)
+        flops = count_part_flops(jaxpr, is_on_cpu=is_on_cpu)
+        shares = find_idle_shares(table, flops, plan.stage_blocks)
+        plan = replace(plan, idle_shares=shares)
+    return plan
 
 
 def trace_step(

@@ -22,18 +22,22 @@ from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.slots import assign_slots
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
-from diamond.compiler.plan import TEMPORARIES, MeshAxis, Message, Plan
+from diamond.compiler.plan import (
+    TEMPORARIES,
+    MeshAxis,
+    Message,
+    Plan,
+    iter_strategy_axes,
+)
 from diamond.compiler.plan.exchanges import Exchange
 from diamond.compiler.plan.transports import Transport
-from diamond.compiler.program.explanation.explain_offload import (
-    describe_host_memory,
-    describe_transfers,
-)
+from diamond.compiler.program.explanation.explain_offload import describe_transfers
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
     list_twin_memory,
 )
+from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.step.clipping import CLIP_SCOPE
 from diamond.compiler.step.global_batch import EXAMPLES_SCOPE
 from diamond.compiler.step.model_variables import STATISTICS_SCOPE, VARIABLES_SCOPE
@@ -84,7 +88,10 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
         "frozen parameters": _describe_frozen(plan),
         "sharding of one replica": _describe_sharding(plan),
         "exchanges": _describe_exchanges(plan, transport),
-        **{f"pipeline over {a.name}": _describe_pipeline(plan, a) for a in plan.axes},
+        **{
+            f"pipeline over {axis.name}": _describe_pipeline(plan, pipeline, axis.size)
+            for axis, pipeline in iter_strategy_axes(plan.axes, vocabulary.Pipeline)
+        },
         "a round of the population": _format_messages(plan.copies),
         "one step": plan.equations,
         "bytes sent per device": format_table(_tabulate_bytes_sent(plan, transport)),
@@ -94,7 +101,7 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
         if axis.examples or isinstance(axis.strategy, vocabulary.Features):
             title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
-    on_host = describe_host_memory(plan)
+    on_host = choose_placement(plan).footprint.describe_host_memory(plan)
     sections["memory per device"] = format_table(_tabulate_memory(plan, bool(on_host)))
     sections |= on_host
     sections["copies in a step, per device"] = describe_transfers(plan)
@@ -252,11 +259,11 @@ def _describe_patterns(exchange: Exchange) -> list[str]:
     return lines
 
 
-def _describe_pipeline(plan: Plan, axis: MeshAxis) -> list[str]:
+def _describe_pipeline(
+    plan: Plan, pipeline: vocabulary.Pipeline, num_stages: int
+) -> list[str]:
     """Draws a pipeline's schedule, and reports its bubble and stored activations."""
-    if not isinstance(axis.strategy, vocabulary.Pipeline) or axis.size == 1:
-        return []
-    table = make_table(axis.strategy, axis.size)
+    table = make_table(pipeline, num_stages)
     ticks = f"{table.num_ticks} ticks"
     idle_by_stage = []
     if plan.idle_shares:
@@ -270,7 +277,7 @@ def _describe_pipeline(plan: Plan, axis: MeshAxis) -> list[str]:
             f"blocks by stage: {counts}; each has memory for {max(plan.stage_blocks)}"
         ]
     return [
-        format_term(axis.strategy),
+        format_term(pipeline),
         *cut,
         *draw_table(table),
         ticks,

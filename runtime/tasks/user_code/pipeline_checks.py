@@ -187,7 +187,6 @@ def check_stages(
     _check_call(module, loss, trace_init(module.full.init), batch, axis)
 
     # Blocks must keep their input's shape, and `head` must feed the loss.
-    assert task.pipeline_parts is not None
     parts = task.pipeline_parts(UNSHARDED)
     ends, blocks = drop_blocks(params), params[BLOCKS]
     x, _ = jax.eval_shape(parts.embed, ends, None, batch)

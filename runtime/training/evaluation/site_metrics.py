@@ -152,9 +152,7 @@ def measure_rows(
     if regime.step_reads_all_rows:
         batch_size = ROWS_WITHOUT_BATCH
     device = program.mesh.local_devices[0] if regime.is_on_host else None
-    # NumPy parameters would travel to the device again for every microbatch.
-    if program.plan.offload != "parameters":
-        params = jax.device_put(params, device)
+    params = program.executables.place_locally(params, device)
     for start in range(0, len(rows), batch_size):
         chunk = rows[start : start + batch_size]
         batch = {name: array[chunk] for name, array in examples.items()}

@@ -261,7 +261,7 @@ def test_the_reference_codes_a_microbatchs_share_of_the_gradient(accumulate):
 
     def compute_loss(x):
         params = {"x": x, "blocks": np.zeros(2)}
-        return _compute_loss(scheme, (1, 1), parts, params, None, {})[0][0]
+        return _compute_loss(scheme, term, (1, 1), parts, params, None, {})[0][0]
 
     expected = 3 * round_trip(Rotated(), dx / 3, is_gradient=True)
     np.testing.assert_allclose(jax.jit(jax.grad(compute_loss))(dx), expected, 1e-5)

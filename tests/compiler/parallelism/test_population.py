@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh, PartitionSpec
 
+import diamond
 from diamond.compiler.parallelism.population import copy_member
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.step_bytes import make_byte_counter
@@ -16,6 +17,7 @@ from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certificate.certify import CertificateError
 from diamond.compiler.step.varied_state import replace_numbers
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Call,
     Ema,
@@ -149,3 +151,10 @@ def test_the_plan_counts_the_copies_and_the_certificate_holds_it_to_that() -> No
     program.plan = dataclasses.replace(plan, copies=(fewer,))
     with pytest.raises(CertificateError, match=r"member\.population"):
         program.certify()
+
+
+def test_replicas_are_no_members_to_copy() -> None:
+    text = "model mlp { }\ndata digits { }\nmesh { site = 2 }\nreplicas over site { }"
+    program = diamond.compile(load_text(text)[0])
+    with pytest.raises(ValueError, match="add a `population`"):
+        program.copy_member(program.abstract_state, 0, [1])

@@ -16,7 +16,8 @@ from click.testing import CliRunner
 import diamond
 from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.compiler.program.executables import add_shardings
-from diamond.compiler.program.peak_memory import HeldOut, estimate_peaks
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import estimate_peaks
 from diamond.compiler.step import lower
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Pipeline, Tensor
