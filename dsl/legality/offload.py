@@ -19,6 +19,7 @@ from diamond.dsl.vocabulary.parallelism import (
     Zero,
 )
 from diamond.dsl.vocabulary.queries.members import STALE_RULES
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
@@ -57,10 +58,9 @@ def _iter_optimizer_conflicts(scheme: Scheme) -> Iterator[Conflict]:
     for block, _ in iter_phases(scheme, ParameterServer):
         reason = "`parameter_server`: its shards are flat, and have no layers"
         yield ("replicas", block.axis, "centralization"), reason, "use `zero`"
-    for clause in scheme.parallelism:
-        if isinstance(clause.strategy, Rows | Population):
-            reason = f"`{term_name(clause.strategy)}`, which handles the state itself"
-            yield ("parallelism", clause.axis), reason, "remove `offload`"
+    for axis, strategy in iter_strategies(scheme, Rows, Population):
+        reason = f"`{term_name(strategy)}`, which handles the state itself"
+        yield ("parallelism", axis.name), reason, "remove `offload`"
 
 
 def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:

@@ -8,7 +8,6 @@ omitted.
 """
 
 import math
-import statistics
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
@@ -18,20 +17,12 @@ from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.rows import find_rows_axis
-from diamond.compiler.parallelism.stages.schedules import make_table
-from diamond.compiler.parallelism.stages.slots import assign_slots
-from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
-from diamond.compiler.plan import (
-    TEMPORARIES,
-    MeshAxis,
-    Message,
-    Plan,
-    iter_strategy_axes,
-)
+from diamond.compiler.plan import TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
 from diamond.compiler.plan.transports import Transport
 from diamond.compiler.program.explanation.explain_offload import describe_transfers
+from diamond.compiler.program.explanation.explain_stages import describe_pipelines
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -88,10 +79,7 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
         "frozen parameters": _describe_frozen(plan),
         "sharding of one replica": _describe_sharding(plan),
         "exchanges": _describe_exchanges(plan, transport),
-        **{
-            f"pipeline over {axis.name}": _describe_pipeline(plan, pipeline, axis.size)
-            for axis, pipeline in iter_strategy_axes(plan.axes, vocabulary.Pipeline)
-        },
+        **describe_pipelines(plan),
         "a round of the population": _format_messages(plan.copies),
         "one step": plan.equations,
         "bytes sent per device": format_table(_tabulate_bytes_sent(plan, transport)),
@@ -257,35 +245,6 @@ def _describe_patterns(exchange: Exchange) -> list[str]:
         messages = exchange.messages_of(pattern)
         lines += [f"    {line}" for line in _format_messages(messages)]
     return lines
-
-
-def _describe_pipeline(
-    plan: Plan, pipeline: vocabulary.Pipeline, num_stages: int
-) -> list[str]:
-    """Draws a pipeline's schedule, and reports its bubble and stored activations."""
-    table = make_table(pipeline, num_stages)
-    ticks = f"{table.num_ticks} ticks"
-    idle_by_stage = []
-    if plan.idle_shares:
-        mean = statistics.fmean(plan.idle_shares)
-        ticks += f", weighed by their FLOPs; a stage idles {mean:.1%} of the time"
-        shares = ", ".join(f"{share:.1%}" for share in plan.idle_shares)
-        idle_by_stage = [f"idle time by stage, with the head on the last: {shares}"]
-    cut = []
-    if counts := ", ".join(map(str, plan.stage_blocks)):
-        cut = [
-            f"blocks by stage: {counts}; each has memory for {max(plan.stage_blocks)}"
-        ]
-    return [
-        format_term(pipeline),
-        *cut,
-        *draw_table(table),
-        ticks,
-        *idle_by_stage,
-        f"a stage keeps up to {assign_slots(table).num_inputs} of its "
-        f"{table.num_microbatches * table.num_chunks} chunk inputs at once",
-        "each device also holds the embedding, the head and all of the batch",
-    ]
 
 
 def _format_compression(compression: vocabulary.Compression) -> str:
