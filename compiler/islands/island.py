@@ -315,14 +315,14 @@ class Island:
     ) -> tuple[StateArrays, Metrics]:
         """Runs the gradient half if it is still outstanding, then the update half."""
         _, metrics, call = self._start_update(pending, due, group, communicate)
-        arrays = call.finish(communicate)
+        arrays, norms = call.finish(communicate)
         # Between steps, the state always has the shapes of the full group.
         if group != self.full_group:
             group_rank = group.index(pending.rank)
             arrays = self._fold_residuals(
                 arrays, self.full_group, group_rank, len(group)
             )
-        return arrays, metrics
+        return arrays, metrics | norms
 
     def _start_update(
         self,

@@ -58,7 +58,8 @@ class ProvisionalStates:
             return None
         before = pending.state
         step = int(before.step)
-        arrays = self._fill(pending.update.call.outputs, before.arrays, step)
+        known, _ = pending.update.call.outputs
+        arrays = self._fill(known, before.arrays, step)
         for bound in self._select_sent(step):
             if bound.rule.is_queued:  # The earlier rounds move up in the queue.
                 old = arrays.rules[bound.rule_key]

@@ -45,7 +45,7 @@ class SegmentTurns:
 
     Args:
         body: The traced update. Its first inputs are the old training state, and its
-            outputs are the new one.
+            first outputs are the new one.
         leaves: The result of `locate_layers`.
         mesh: The replica's devices.
     """

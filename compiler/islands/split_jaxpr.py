@@ -81,6 +81,14 @@ class StartedCall(NamedTuple):
     num_batches: int
     finish: Callable[[CommunicateFn | None], Tree]
 
+    def map(self, function: Callable[..., Tree]) -> "StartedCall":
+        """Returns the call whose outputs are `function(*outputs)`."""
+        finish = self.finish
+        return self._replace(
+            outputs=function(*self.outputs),
+            finish=lambda communicate: function(*finish(communicate)),
+        )
+
 
 class SplitJaxpr:
     """A per-device jaxpr that runs as a sequence of lazily compiled segments.

@@ -1,7 +1,7 @@
 """Compiles the gradient half and the update half of a training step separately.
 
     gradient    (arrays, batch) -> losses, gradients, non-parameter model variables
-    update      (arrays, gradients) -> arrays, after the optimizer and due exchanges
+    update      (arrays, gradients) -> arrays after the due exchanges, and the norm
 
 `Island` uses this to run one member (model replica) of the outermost mesh axis in a
 separate process. The gradient half dominates both run time and compile time, and rarely
@@ -126,13 +126,14 @@ class StepHalves:
     def start_update_half(
         self, arrays: StateArrays, gradients: Params, due: DueExchanges, rank: int
     ) -> StartedCall:
-        """Begins to apply the gradients. The call's outputs are the new `arrays`.
+        """Begins to apply the gradients.
 
+        The call's outputs are the new `arrays`, and the metrics of the gradient's norm.
         Finishing it donates `arrays`, unless the step communicates.
         """
         context = self.context
 
-        def body(arrays: StateArrays, operands: Tree) -> StateArrays:
+        def body(arrays: StateArrays, operands: Tree) -> Tree:
             frozen, gradients = operands
             local_arrays = context.drop_replica_dims(
                 context.frozen.join_state(arrays, frozen)
@@ -144,14 +145,15 @@ class StepHalves:
             gradients = jax.tree.unflatten(
                 jax.tree.structure(local_arrays.params), leaves
             )
-            local_arrays, _ = apply_gradients(
+            local_arrays, norms = apply_gradients(
                 local_arrays,
                 gradients,
                 context.task,
                 context.model,
                 context.select_due(due),
             )
-            return context.frozen.omit(context.add_replica_dims(local_arrays))
+            arrays = context.frozen.omit(context.add_replica_dims(local_arrays))
+            return arrays, add_dims(norms, len(context.specs.per_device))
 
         arrays, frozen = context.frozen.split_state(arrays)
         args = arrays, (frozen, gradients)
@@ -161,15 +163,13 @@ class StepHalves:
                 body,
                 args,
                 in_specs=(specs, (frozen_specs, self._gradient_specs)),
-                out_specs=specs,
+                out_specs=(specs, context.specs.per_device),
                 num_donated=len(jax.tree.leaves(arrays)),
                 layers=locate_layers(context, arrays),
             )
-        outputs, num_batches, finish = self._update_fns[due].start(args, rank)
-        join = partial(context.frozen.join_state, frozen=frozen)
-        return StartedCall(
-            join(outputs), num_batches, lambda communicate: join(finish(communicate))
-        )
+        call = self._update_fns[due].start(args, rank)
+        join = context.frozen.join_state
+        return call.map(lambda new, norms: (join(new, frozen), norms))
 
     def _build_gradient_fn(
         self,

@@ -57,11 +57,14 @@ class GradientNotes:
     Attributes:
         history: The recent norms under `skip_spikes`, which the update replaces.
         measures_norm: Whether the step asks for `SQUARED_NORM`.
+        whole_norm: For one stage of a pipeline, the norm of all stages' gradients, by
+            which it has to detect a spike.
         metrics: This device's values of `SQUARED_NORM` and `SKIPPED`.
     """
 
     history: Any = None
     measures_norm: bool = False
+    whole_norm: jax.Array | None = None
     metrics: Metrics = field(default_factory=dict)
 
 
@@ -106,7 +109,9 @@ def with_clipping(
         if not needs_norm and is_traced_for_one_cpu():
             leaves, counts = _join_small_leaves(leaves, counts, needs_gradient)
         squares = [jnp.sum(square(leaf)) for leaf in leaves]
-        if needs_norm:
+        if notes.whole_norm is not None:
+            norm = notes.whole_norm
+        elif needs_norm:
             norm = compute_global_norm(squares, sharding_axes)
         if max_norm is not None:
             is_within_limit = norm < max_norm

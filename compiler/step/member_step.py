@@ -163,11 +163,15 @@ def update_and_exchange(
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
+    whole_norm: jax.Array | None = None,
 ) -> tuple[StateArrays, Metrics]:
-    """Like `apply_gradients`, but runs phases 3 to 5 on exchanged gradients."""
+    """Like `apply_gradients`, but runs phases 3 to 5 on exchanged gradients.
+
+    `whole_norm` is as in `GradientNotes`.
+    """
     owned = model.to_owned(state.params)
     gradients = model.rows.average(gradients)
-    notes = GradientNotes(state.rules.get(SPIKES_KEY), task.measures_norm)
+    notes = GradientNotes(state.rules.get(SPIKES_KEY), task.measures_norm, whole_norm)
     update = partial(optax.with_extra_args_support(task.optimizer).update, notes=notes)
     noting = task.with_optimizer(task.optimizer._replace(update=update))
     leaves, opt_state = _run_optimizer(gradients, owned, state, noting, model, active)

@@ -125,10 +125,10 @@ def train(
         )
         profiler = Profiler(
             run.profile if schedule.profiles else None,
-            engine,
             schedule.total_steps,
-            peers,
-            progress,
+            progress.note,
+            f"process-{peers.rank}" if peers.num_processes > 1 else None,
+            engine.is_compiled,
             loss_tracker.stopwatch,
         )
         stack.callback(profiler.close)

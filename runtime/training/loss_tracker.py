@@ -142,17 +142,10 @@ class LossTracker:
         loss, rate = loss if self.engine.has_loss else None, self._examples_per_second
         record = {"step": step, "loss": loss, **self.work.convert_rate(rate)}
         aux = dict(zip(aux_names, aux_values, strict=False))
-        if SQUARED_NORM in aux:
-            record["grad_norm"] = math.sqrt(aux.pop(SQUARED_NORM))
+        record |= report_means(aux, step, num_steps, self.progress)
         if self.schedule.rate_at is not None:
             record["learning_rate"] = self.schedule.rate_at(step - 1)
-        if SKIPPED in aux:
-            aux[SKIPPED] = round(aux[SKIPPED] * num_steps, 6)
-        if aux.get(SKIPPED):
-            self.progress.note(
-                f"step {step:,}: {_describe_skips(aux[SKIPPED], num_steps)}"
-            )
-        self.log.write(record | aux)
+        self.log.write(record)
         self.progress.report_metrics(loss, rate, self.work)
 
     def discard(self) -> None:
@@ -160,6 +153,23 @@ class LossTracker:
         self._pending.clear()
         self._unreported.clear()
         self._steps_since_lap = 0
+
+
+def report_means(
+    means: Mapping[str, float], step: int, num_steps: int, progress: Progress
+) -> Record:
+    """Returns the log's fields for the means of metrics, and tells of skipped steps.
+
+    The means are taken over all replicas, and over the `num_steps` up to `step`.
+    """
+    fields: Record = dict(means)
+    if SQUARED_NORM in fields:
+        fields["grad_norm"] = math.sqrt(fields.pop(SQUARED_NORM))
+    if SKIPPED in fields:
+        fields[SKIPPED] = round(fields[SKIPPED] * num_steps, 6)
+    if fields.get(SKIPPED):
+        progress.note(f"step {step:,}: {_describe_skips(fields[SKIPPED], num_steps)}")
+    return fields
 
 
 def _describe_skips(num_skipped: float, num_steps: int) -> str:

@@ -2,19 +2,18 @@
 
 import contextlib
 import shlex
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import jax
 
-from diamond.runtime.console.progress import Progress, Stopwatch
+from diamond.runtime.console.progress import Stopwatch
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import format_reason
-from diamond.runtime.processes import Peers
 from diamond.runtime.storage import files
 from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.engine import Engine
 
 NUM_TRACED_STEPS = 5
 
@@ -26,21 +25,22 @@ class Profiler:
     A trace that fails is only a warning, so that it never costs training steps.
 
     Attributes:
-        directory: Receives the traces, in a subdirectory per process if there are
-            several. None to trace nothing.
-        engine: Tells which steps are compiled.
+        directory: Receives the traces. None to trace nothing.
         total_steps: Length of the run.
-        peers: The process group. Each process traces its own devices.
-        progress: Is told where the trace is.
+        note: Is told where the trace is.
+        subdirectory: Where in `directory` this process writes, if there are several.
+            JAX names a trace after the host and the time, which processes may share.
+        is_compiled: Tells whether the step that follows a state is compiled. By
+            default, all steps are, but the first still has to warm up.
         stopwatch: Is paused while the trace starts and is written.
     """
 
-    directory: Path | None
-    engine: Engine
-    total_steps: int
-    peers: Peers
-    progress: Progress
-    stopwatch: Stopwatch
+    directory: Path | None = None
+    total_steps: int = 0
+    note: LogFn = no_log
+    subdirectory: str | None = None
+    is_compiled: Callable[[Any], bool] = lambda state: int(state.step) > 0
+    stopwatch: Stopwatch = field(default_factory=Stopwatch)
     _is_tracing: bool = False
     # These are the first and the last step of the trace, counted from 1.
     _first_step: int = 0
@@ -81,7 +81,7 @@ class Profiler:
         except RuntimeError as error:
             self._warn(format_reason(error))
             return
-        self.progress.note(
+        self.note(
             f"traced steps {self._first_step:,} to {self._last_step:,}: view them with "
             f"`pip install xprof` and `xprof --logdir {shlex.quote(str(directory))}`"
         )
@@ -89,12 +89,11 @@ class Profiler:
     def _start_if_compiled(self, directory: Path, state: Any) -> None:
         step = int(state.step)
         steps = range(step, min(step + NUM_TRACED_STEPS, self.total_steps))
-        if not all(self.engine.is_compiled(state._replace(step=i)) for i in steps):
+        if not all(self.is_compiled(state._replace(step=i)) for i in steps):
             return
         # Waiting keeps the end of the previous step out of the trace.
         jax.block_until_ready(state)
-        # JAX names a trace after the host and the time, which processes may share.
-        own_dir = [f"process-{self.peers.rank}"] if self.peers.num_processes > 1 else []
+        own_dir = [self.subdirectory] if self.subdirectory else []
         options = jax.profiler.ProfileOptions()
         options.python_tracer_level = 0  # Tracing every call slows the host down.
         try:
@@ -113,4 +112,4 @@ class Profiler:
         self._is_tracing, self._first_step = True, step + 1
 
     def _warn(self, reason: str) -> None:
-        self.progress.note(as_warning(f"no profile was written: {reason}"))
+        self.note(as_warning(f"no profile was written: {reason}"))

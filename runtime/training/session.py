@@ -172,11 +172,16 @@ class Session:
         return self.method.count_examples(self)
 
     @cached_property
+    def logged_task(self) -> Task:
+        """The task, with steps that also measure the gradient's norm for the log."""
+        # A private run must not release the norm.
+        has_norm = self.regime.has_gradients and self.scheme.train.privacy is None
+        return self.task._replace(measures_norm=has_norm)
+
+    @cached_property
     def program(self) -> Program:
         """The compiled program. All processes must first read this together."""
-        # The log has the gradient's norm, which a private run must not release.
-        has_norm = self.regime.has_gradients and self.scheme.train.privacy is None
-        task = self.task._replace(measures_norm=has_norm)
+        task = self.logged_task
         if self.engine is None and self.scheme.accelerator is not None:
             return targets.compile_for_target(self.scheme, task, self.step_shapes)
         mesh_devices = self.list_devices(with_twins=self.has_twins)

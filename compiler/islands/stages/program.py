@@ -41,7 +41,7 @@ from diamond.compiler.plan.plan import (
 from diamond.compiler.step.member_step import (
     select_exchanges,
 )
-from diamond.compiler.step.state import State, StateArrays
+from diamond.compiler.step.state import State
 from diamond.compiler.step.task import KEEPS_PART, Batch, BatchShapes, Params, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -177,7 +177,7 @@ class StageProgram:
         rank: int,
         due: DueExchanges | None = None,
     ) -> StartedCall:
-        """Begins to apply the gradients. The call's outputs are the new `arrays`.
+        """Begins to apply the gradients. Its outputs are those of `make_update`.
 
         `square` is the sum of all stages' squared norms. The call donates the state,
         unless the step sends a delayed exchange to the other replicas.
@@ -192,9 +192,8 @@ class StageProgram:
         delayed = {x.name for x in context.plan.exchanges if x.delay}
         in_place = not any(name in delayed for name, _ in due)
         split = self._get_split(due, function, args, donates=True, in_place=in_place)
-        outputs, num_batches, finish = split.start(args, rank)
-        join = partial(frozen.join_state, frozen=base)
-        return StartedCall(join(outputs), num_batches, lambda send: join(finish(send)))
+        call = split.start(args, rank)
+        return call.map(lambda new, norms: (frozen.join_state(new, base), norms))
 
     def warm_up(self, state: State, batch: Any) -> None:
         """Compiles all that training needs, by running it alone. Donates `state`."""
@@ -214,7 +213,7 @@ class StageProgram:
                 state, self.make_sums(), 0, communicate, due
             )
             call = self.start_update(state, gradients, np.asarray(square), 0, due)
-            arrays: StateArrays = finish_call(call, communicate)
+            arrays, _ = finish_call(call, communicate)
             state = State(state.step, *arrays, state.average)
             del call, gradients, arrays  # The next turn needs their memory.
             jax.block_until_ready(state.params)

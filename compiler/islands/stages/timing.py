@@ -138,7 +138,7 @@ def _count_messages(hosted: HostedPipeline, stage: StageEstimate) -> dict[str, f
     return {
         "activations": count_message_bytes(stage.activations),
         "gradients": count_message_bytes(stage.gradients),
-        "norm": count_message_bytes([norm] if hosted.scheme.train.clip else []),
+        "norm": count_message_bytes([norm] if hosted.shares_norm else []),
         "shared": count_message_bytes([shared] if stage.shared else []),
     }
 

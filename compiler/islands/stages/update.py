@@ -71,24 +71,31 @@ def make_update(
     """Returns the function that clips the gradients, and applies them.
 
     It takes the two parts of `FrozenLeaves.split_state`, the gradients, and the sum of
-    all stages' squared norms. It returns the new value of the first part.
+    all stages' squared norms. It returns the new value of the first part, and the
+    metrics of the gradient's norm that `make_reduce` cannot know.
     """
-    plan, frozen, task = context.plan, context.frozen, context.task
+    plan, frozen = context.plan, context.frozen
+    # A drift correction joins the gradient only here, and counts towards its norm.
+    corrects_drift = any(exchange.corrects_drift for exchange in plan.exchanges)
+    task = context.task._replace(measures_norm=corrects_drift)
 
-    def body(arrays: StateArrays, base: Any, *operands: Any) -> StateArrays:
+    def body(arrays: StateArrays, base: Any, *operands: Any) -> Any:
         local = context.drop_replica_dims(frozen.join_state(arrays, base))
         gradients, square = drop_dims(operands, len(plan.axes))
         leaves = frozen.fill_gradients(gradients, plan.local_tensors)
+        norm = jnp.sqrt(square)
         if clip is not None:
-            norm = jnp.sqrt(square)
             leaves = [jnp.where(norm < clip, x, x / norm * clip) for x in leaves]
         if task.variables is not None:
             variables = task.variables.start_next_step(local.variables)
             local = local._replace(variables=variables)
         active = context.select_due(due)
-        local, _ = update_and_exchange(local, leaves, task, context.model, active)
-        return frozen.omit(context.add_replica_dims(local))
+        local, norms = update_and_exchange(
+            local, leaves, task, context.model, active, norm
+        )
+        arrays = frozen.omit(context.add_replica_dims(local))
+        return arrays, add_dims(norms, len(plan.axes))
 
     specs, base_specs = frozen.split_state(context.specs.state)
     each = context.specs.per_device
-    return DeviceFunction(body, (specs, base_specs, each, each), specs)
+    return DeviceFunction(body, (specs, base_specs, each, each), (specs, each))

@@ -49,6 +49,12 @@ class HostedPipeline(NamedTuple):
         """The devices of one stage, which are those of all further axes."""
         return math.prod(axis.size for axis in self.scheme.mesh[len(self.axes) :])
 
+    @property
+    def shares_norm(self) -> bool:
+        """Whether each stage needs the norm of all stages' gradients for its update."""
+        train = self.scheme.train
+        return train.clip is not None or train.skip_spikes is not None
+
     def label(self, host: int) -> str:
         """Returns a host's place in words, such as `stage 0 of replica 1`."""
         # The axes' names are not used. One of them is often `site`, and its ranks are

@@ -84,7 +84,7 @@ class _ExchangeInFlight:
             return link.receive().arrays
 
         try:
-            self._result.set_result(self._call.finish(communicate))
+            self._result.set_result(self._call.finish(communicate)[0])
         except Exception as error:
             self._result.set_exception(error)
 
@@ -251,7 +251,7 @@ class StageStepper:
                 self._share_parameters(provisional), state.average
             )
             return
-        arrays: StateArrays = finish_call(call, self._mailbox.communicate)
+        arrays, _ = finish_call(call, self._mailbox.communicate)
         state = State(np.asarray(step + 1, np.int32), *arrays, state.average)
         state = self._share_parameters(state)
         if (averager := self._program.island.program.executables.average) is not None:
