@@ -129,9 +129,9 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     },
     Need.NON_FINITE: {},
     Need.SPIKES: {
-        "actors server stages serve served_stages": Cell(
+        "server": Cell(
             "not yet",
-            "a member would not report its skipped steps",
+            "the server keeps no history of norms",
             "remove it from `train`, or use `diamondc run`",
         ),
     },
@@ -218,8 +218,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     Option.CHANGE: {},
     Option.BRANCH: {},
     Option.PROFILE: {
-        "actors server stages": Cell("not yet", "members record no trace", _USE_MESH),
-        "serve served_stages": ABSENT,
+        "server": Cell("not yet", "its members record no trace", _USE_MESH)
     },
     Option.TENSORBOARD: {},
     Option.RESIZE: {

@@ -181,8 +181,6 @@ OTHER_REFUSALS = {
     "runtime/training/engine.py": 1,
     # This one says that a scheme has nothing to search.
     "runtime/sweeps/search.py": 1,
-    # This one repeats the cell of `Option.MIN_SITES`.
-    "runtime/federation/coordinator/serving.py": 1,
 }
 PLUGIN = """
 import diamond

@@ -1,8 +1,7 @@
 """The interface of a coordinator, which decides what each member does next.
 
-A *member* is a process that trains one model replica, identified by an id that is never
-reused. `event_loop` drives a coordinator with live inputs, and `replay` with logged
-ones. The implementations are in `rounds/` and `server/`.
+`event_loop` drives a coordinator with live inputs, and `replay` with logged ones. The
+implementations are in `rounds/` and `server/`.
 """
 
 from collections.abc import Callable

@@ -20,12 +20,16 @@ class Decisions:
     Args:
         controller: Has the run's options and history.
         num_shards: Number of shards per global batch.
+        shows_start: Whether to evaluate the model before the first step.
 
     Attributes:
         num_steps: The step at which the run ends, as of the last `begin`.
     """
 
-    def __init__(self, controller: RunController, num_shards: int) -> None:
+    def __init__(
+        self, controller: RunController, num_shards: int, shows_start: bool = False
+    ) -> None:
+        self._owes_start = shows_start
         self.controller, self._num_shards = controller, num_shards
         self.num_steps = controller.schedule.total_steps
         self._failure: tuple[NonFiniteError, bool] | None = None
@@ -82,6 +86,15 @@ class Decisions:
             "left_out": controller.skipped.batches if saves else (),
         }
 
+    def lacks_evaluation(self, step: int) -> bool:
+        """Returns whether the state from which a run starts is still to be evaluated.
+
+        A state is saved first, so a loss may have cut its evaluation short.
+        """
+        is_due = self.controller.find_due(step - 1, step).evaluates
+        is_missing = is_due and step not in self.controller.evaluations
+        return is_missing if step else self._owes_start
+
     def must_return(self, report: Measured | NonFinite, step: int) -> bool:
         """Returns whether a report sends the run back from `step` to a checkpoint."""
         if isinstance(report, NonFinite):
@@ -89,7 +102,11 @@ class Decisions:
             # Any batch since the checkpoint may have spoilt a state with finite losses.
             self._failure = failure, report.is_state
             return True
-        if report.step <= step:  # Otherwise a rollback has overtaken the report.
+        if report.step == 0:
+            # These metrics are only shown, since `keep` and `stop` compare only steps
+            # that have been trained.
+            self._owes_start = False
+        elif report.step <= step:  # Otherwise a rollback has overtaken the report.
             self.controller.record_evaluation(report.step, report.metrics)
         return report.step < self.num_steps and bool(self.controller.stop_reason)
 

@@ -1,9 +1,8 @@
 """The launcher's event loop, which connects a coordinator to its members.
 
-A *member* is a process that trains one model replica, identified by an id that is never
-reused. The *coordinator* decides what each member does next, and the *transport* starts
-members and carries their messages. The loop feeds messages, timeouts and failures to
-the coordinator, sends its replies, and replaces lost members.
+The coordinator decides what each member does next, and the *transport* starts members
+and carries their messages. The loop feeds messages, timeouts and failures to the
+coordinator, sends its replies, and replaces lost members.
 
 Every coordinator input is logged, so `replay` can reproduce a run exactly.
 """
@@ -12,6 +11,7 @@ import heapq
 import itertools
 from collections.abc import Callable
 
+from diamond.runtime.actors import protocol
 from diamond.runtime.actors.coordination import (
     LOST,
     NO_MEMBER,
@@ -23,23 +23,14 @@ from diamond.runtime.actors.coordination import (
     deliver_input,
 )
 from diamond.runtime.actors.messages import Message, to_typed
-from diamond.runtime.actors.protocol import (
-    REPORTS,
-    End,
-    Failed,
-    Measured,
-    Running,
-    Saved,
-)
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.server import protocol as server
-from diamond.runtime.actors.stages import protocol as stages
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.failures import ChildExitError, RunError
 
 POLL_SECONDS = 0.05  # between checks for stop requests and pending starts
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0  # before retrying a failed start
-_FROM_MEMBER = REPORTS | rounds.FROM_MEMBER | server.FROM_MEMBER | stages.FROM_MEMBER
+_FROM_MEMBER = protocol.REPORTS | rounds.FROM_MEMBER | server.FROM_MEMBER
 
 
 def run_event_loop(
@@ -54,7 +45,7 @@ def run_event_loop(
     """Starts members and serves them until one reports the end of the run.
 
     Args:
-        coordinator: That of rounds, of a parameter server or of stages.
+        coordinator: That of rounds, or of a parameter server.
         transport: An open transport that has not started any member.
         num_members: Number of members to keep alive, including spares.
         log_event: Receives coordinator inputs, status reports and member losses.
@@ -74,7 +65,8 @@ def run_event_loop(
         """Logs a coordinator input and delivers it."""
         num_bytes = message.num_bytes if message else 0
         event = CoordinatorInput(transport.now(), kind, member, num_bytes)
-        log_event("heard", **event._asdict())
+        if message is None or message.is_logged:
+            log_event("heard", **event._asdict())
         deliver_input(coordinator, transport.send, event, message)
 
     pool = _MemberPool(transport, num_members, max_restarts, coordinator.step)
@@ -90,25 +82,21 @@ def run_event_loop(
         if isinstance(content, Message):
             content = to_typed(content, _FROM_MEMBER)
         match content:
-            case End():
+            case protocol.End():
                 log_event("ended", member=member)
                 return
-            case Failed(reason, code):
+            case protocol.Failed(reason, code):
                 pool.raise_if_fatal(member, ChildExitError(reason, code))
-            case Running() | Saved():  # The coordinator has no use for these.
+            case (
+                protocol.Running() | protocol.Saved()
+            ):  # The coordinator has no use for these.
                 log_event(content.kind, member=member, **content.export_fields())
-            case Measured():
+            case protocol.Measured():
                 log_event(content.kind, member=member, **content.export_fields())
-                dispatch(content.kind, member, content)
-            case stages.Post():  # These are too many to log, and decide nothing.
-                for other, post in coordinator.receive(
-                    member, content, transport.now()
-                ):
-                    transport.send(other, post)
-            case stages.AskForHost():  # The member has yet to compile.
                 dispatch(content.kind, member, content)
             case Message():
-                pool.mark_ready(member)
+                if isinstance(content, protocol.Ready):
+                    pool.mark_ready(member)
                 dispatch(content.kind, member, content)
             case str(reason):
                 pool.replace_member(member, reason)

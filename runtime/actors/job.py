@@ -1,7 +1,6 @@
 """Data access, evaluation and checkpointing for the processes of an `actors` run.
 
-The launcher and every member (a process that trains one model replica) each build a
-`Job` from the same scheme and run directory.
+The launcher and every member each build a `Job` from the same scheme and run directory.
 
 Progress is measured in two ways. The *step* counts consumed examples, in global
 batches, and drives learning rate schedules. The *clock* counts optimizer steps, and
@@ -15,11 +14,14 @@ from typing import Any
 
 import numpy as np
 
+from diamond.compiler.islands.island import uses_outermost_axis
+from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.queries import members
 from diamond.runtime.actors.protocol import Measured, NonFinite
+from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
@@ -96,6 +98,15 @@ class Job:
     def count_wire_bytes(self) -> dict[str, float]:
         """Returns the most bytes that a device sends in a step, on average, by axis."""
         return self.session.plan.wire_bytes()
+
+    def make_round_config(self, min_members: int) -> RoundConfig:
+        """Returns the settings of the coordinator of rounds."""
+        return make_round_config(self.session.scheme, min_members)
+
+    def ends_round(self, clock: int) -> bool:
+        """Returns whether a round ends with a zero-based optimizer step."""
+        plan = self.session.plan
+        return uses_outermost_axis(plan, find_due_exchanges(plan, clock))
 
     def find_start(self) -> tuple[int, int]:
         """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one."""

@@ -1,8 +1,8 @@
 """Records an `actors` run in `events.jsonl` and `metrics.jsonl`, and shows progress.
 
 The launcher logs every event here, and `diamondc replay` reads the events back. Event
-names and keys are therefore a file format. In it, "place" is the rank of a member (a
-process that trains one replica), and "lot" is the id of a batch shard.
+names and keys are therefore a file format. In it, "place" is the rank of a replica,
+or the host of a stage, and "lot" is the id of a batch shard.
 
     started, ended     the launcher started or finished
     begun              training started, or returned to a checkpoint. The cause is
@@ -11,7 +11,8 @@ process that trains one replica), and "lot" is the id of a batch shard.
     dealt, exchanged   a round's shards were assigned, or its collectives completed
     pushed, dropped    the parameter server accepted or rejected a gradient
     met                a round, a server update or a step of stages completed. What
-                       stages have sent each other since is under "posted", by axis
+                       stages have sent each other since is under "posted", by axis.
+                       "losses" and "metrics" have each replica's values, by step
     running, gone      a member's process started or exited
     assigned           a member was told which stage of a pipeline to compile
     joined, lost       a rank was filled or vacated
@@ -23,7 +24,7 @@ process that trains one replica), and "lot" is the id of a batch shard.
 import contextlib
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from statistics import fmean
@@ -40,6 +41,7 @@ from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
 from diamond.runtime.storage.sites import label_sites
 from diamond.runtime.training.evaluation.site_metrics import find_worst_site
+from diamond.runtime.training.loss_tracker import report_means
 from diamond.runtime.training.metrics import (
     CONVERGED,
     Metrics,
@@ -93,6 +95,7 @@ class Journal:
             {axis.name: log.sent_bytes[axis.name] * self._num_members for axis in axes}
         )
         self._losses: list[float] = []
+        self._norms: dict[str, list[float]] = defaultdict(list)  # as many as losses
         self._window_start = time.monotonic()
         self._reported_late_ranks: set[int] = set()
         self._step = resume_step  # up to which the metrics log may have records
@@ -130,6 +133,9 @@ class Journal:
                 self._sent_bytes[self._axis.name] += fields["num_bytes"]
             case "met":
                 self._sent_bytes.update(fields.get("posted", {}))
+                for metrics in fields.get("metrics", ()):
+                    for key, values in metrics.items():
+                        self._norms[key] += values
                 self._log_losses(step, fields["losses"])
             case "begun":
                 self._begin(step, fields)
@@ -182,6 +188,7 @@ class Journal:
             note(f"{cause}; rolling back to step {step:,}")
         self._step, self.num_steps = step, fields["steps"]
         self._losses = []
+        self._norms.clear()
         self._window_start = time.monotonic()
         self._origin = step, self._window_start
         self._progress.start(step, self.num_steps)
@@ -240,9 +247,15 @@ class Journal:
                 for axis, total in self._sent_bytes.items()
             },
         }
+        # If one site withholds its norm, those of the others are not the run's.
+        count = len(self._losses)
+        means = {key: fmean(x) for key, x in self._norms.items() if len(x) == count}
+        num_steps = math.ceil(count / self._num_shards)
+        record |= report_means(means, self._step, num_steps, self._progress)
         self.metrics_log.write(record)
         self._progress.report_metrics(loss, rate)
         self._losses = []
+        self._norms.clear()
         self._window_start = now
 
 

@@ -84,6 +84,7 @@ class Message:
 
     Attributes:
         kind: The name of the class on the wire and in logs.
+        is_logged: Whether the event log records each such input of a coordinator.
         arrays: The payload, in the kinds that declare this field. It must not be
             modified after sending.
 
@@ -96,6 +97,7 @@ class Message:
     """
 
     kind: ClassVar[str]
+    is_logged: ClassVar[bool] = True
     arrays: Sequence[Array] = ()
 
     def __init_subclass__(cls, kind: str = "") -> None:

@@ -1,10 +1,8 @@
 """The messages that any member sends, whether it trains in rounds or with a server.
 
-A member is a process that trains one replica, and it sends these messages to the
-coordinator. `rounds/protocol.py` adds the messages of training in rounds, and
-`server/protocol.py` those of training with a parameter server. Each `kind` is stored in
-the event logs from which runs are replayed, so renaming one would break the replay of
-existing runs.
+`rounds/protocol.py` adds the messages of training in rounds, and `server/protocol.py`
+those of training with a parameter server. Each `kind` is stored in the event logs from
+which runs are replayed, so renaming one would break the replay of existing runs.
 """
 
 from dataclasses import field

@@ -1,24 +1,24 @@
 """Builds the coordinator and the members of an `actors` run.
 
-A member is a process that trains one model replica, and the coordinator assigns its
-work. The scheme (training configuration) selects one of three matching pairs:
+The scheme selects one of two matching pairs:
 
-    collectives, in rounds    `RoundCoordinator` and `RoundMember`
-    parameter server          `ServerCoordinator` and `ServerMember`
-    stages of a pipeline      `StageCoordinator` and `run_stage`
+    replicas or stages, in rounds    `RoundCoordinator` and `RoundMember`
+    parameter server                 `ServerCoordinator` and `ServerMember`
 
 The launcher calls `make_coordinator`, and each member process calls `run_member`.
 """
 
+import os
+import sys
 import warnings
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import jax
 
-from diamond.compiler.islands.island import Island, uses_outermost_axis
+from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.server import build_gradient_island
-from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
@@ -29,12 +29,13 @@ from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.duties import SharedDuties
 from diamond.runtime.actors.rounds.member import RoundMember
-from diamond.runtime.actors.rounds.protocol import make_round_config
+from diamond.runtime.actors.rounds.replica import ReplicaStepper
+from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.server.coordinator import ServerCoordinator
 from diamond.runtime.actors.server.member import ServerMember
-from diamond.runtime.actors.stages.coordinator import StageCoordinator
+from diamond.runtime.actors.stages import member as stages
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.actors.stages.member import ask_for_host, compile_stage, run_stage
+from diamond.runtime.actors.stages.saving import SharedStageDuties
 from diamond.runtime.actors.transports.interface import (
     Link,
     ReadAheadLink,
@@ -47,6 +48,7 @@ from diamond.runtime.devices import claim_gpu_memory, limit_kept_memory, prepare
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.profiler import Profiler
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import Session
 
@@ -78,24 +80,13 @@ def make_coordinator(
         log_event: Receives the coordinator's decisions; see `Journal.log_event`.
         controller: Has the history of a resumed run. By default, there is none.
     """
-    scheme, plan = job.session.scheme, job.session.plan
-    controller = controller or RunController(make_schedule(scheme.train))
-    if isinstance(job, StageJob):
-        return StageCoordinator(
-            job.hosted, controller, find_start, log_event, shows_start=job.shows_start
-        )
+    controller = controller or RunController(make_schedule(job.session.scheme.train))
     if job.has_server:
         start_step, _ = find_start()
         return ServerCoordinator(job, start_step, min_members, log_event, controller)
-    return RoundCoordinator(
-        make_round_config(scheme, min_members),
-        controller,
-        has_exchange=lambda clock: uses_outermost_axis(
-            plan, find_due_exchanges(plan, clock)
-        ),
-        find_start=find_start,
-        log_event=log_event,
-    )
+    config = job.make_round_config(min_members)
+    rounds = partial(RoundCoordinator, config, controller, job.ends_round, find_start)
+    return Teams(config, rounds, log_event)
 
 
 def run_member(
@@ -106,6 +97,7 @@ def run_member(
     patience: float | None,
     *,
     is_stage: bool,
+    profiles: bool = False,
 ) -> None:
     """Is the whole life of a member's process: it sets up, compiles and trains.
 
@@ -116,6 +108,7 @@ def run_member(
         link: The connection to the coordinator.
         patience: Seconds for which one message may keep the member busy, or None.
         is_stage: Whether the members are the stages of the scheme's pipeline.
+        profiles: Whether to write JAX's trace of a few steps to the run directory.
     """
 
     def watch(link: Link) -> Link:
@@ -132,22 +125,32 @@ def run_member(
     check_pretrained(session, run_dir)
     job = open_job(session, hosted, RunDirectory(run_dir))
     job.store.load_checksums()
+    traces = job.store.run.profile if profiles else None
+    profiler = Profiler(
+        traces, session.scheme.train.steps, partial(print, file=sys.stderr)
+    )
+    profiler.subdirectory = f"member-{os.getpid()}"
     if not isinstance(job, StageJob):
-        compile_member(job, devices)(job, watch(link))
+        compile_member(job, devices, profiler)(job, watch(link))
         return
-    host = ask_for_host(link)
-    program, inbox = compile_stage(job, host, devices), ReadAheadLink(link)
-    run_stage(job, program, host, watch(inbox), inbox.has_message)
+    host = stages.ask_for_host(link)
+    profiler.subdirectory = job.hosted.label(host).replace(" ", "-")
+    program, inbox = stages.compile_stage(job, host, devices), ReadAheadLink(link)
+    duties = partial(SharedStageDuties, job, program)
+    stages.make_stage_member(job, host, duties, profiler).run(
+        watch(inbox), inbox.has_message
+    )
 
 
 def compile_member(
-    job: Job, devices: Sequence[jax.Device]
+    job: Job, devices: Sequence[jax.Device], profiler: Profiler | None = None
 ) -> Callable[[Job, Link], None]:
     """Compiles a member's steps ahead of time, so that joining delays no other member.
 
     Args:
         job: The training session and its run directory.
         devices: Devices of this member.
+        profiler: May trace a few steps of a member in rounds.
 
     Returns:
         The member's main loop, `train(job, link)`. It keeps no state between calls, so
@@ -165,12 +168,13 @@ def compile_member(
             return ServerMember(
                 job, build_gradient_island(scheme, task, shapes, devices)
             ).run
-        island = Island(scheme, task, session.plan, shapes, devices)
+        island = Island(scheme, session.logged_task, session.plan, shapes, devices)
     warm_up_island(island, job.read_shard(0))
 
     def train(current_job: Job, link: Link) -> None:
         duties = SharedDuties(current_job, island.program)
-        RoundMember(duties, island, link, session).run()
+        open_stepper = partial(ReplicaStepper, duties, island, session)
+        RoundMember(open_stepper, scheme.train, profiler).run(link)
 
     return train
 

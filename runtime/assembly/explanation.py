@@ -15,6 +15,7 @@ from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.footprints import HeldOut
 from diamond.compiler.program.peak_memory import Peaks, describe_peaks, estimate_peaks
 from diamond.dsl.vocabulary import Table
+from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import (
     count_sites,
     find_site_axis,
@@ -116,14 +117,12 @@ def list_disclosures(session: Session) -> list[str]:
     if is_masked(scheme):
         statistics = describe_statistics(scheme, session.data, has_digests=False)
         return [*statistics, "any losses, and the sums of its metrics (masked)"]
-    has_norm = session.regime.has_gradients and not (
-        scheme.policy or scheme.train.privacy
-    )
+    has_norm = may_log_norm(scheme, scheme.policy is not None)
     return [
         "the scheme's settings, the versions of libraries and the name of the host",
         *describe_statistics(scheme, session.data),
         *describe_metrics(scheme, session.data, session.plan),
-        *["on a mesh, the norm of its gradients beside each loss"] * has_norm,
+        *["the norm of its gradients beside each loss"] * has_norm,
         *["how many steps it has skipped"] * bool(scheme.train.skip_spikes),
         "in the run directory, at each checkpoint and at a stop, its parameters "
         "and optimizer state",

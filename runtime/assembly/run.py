@@ -15,7 +15,8 @@ from typing import Any
 import jax
 
 from diamond.dsl.vocabulary import Policy
-from diamond.dsl.vocabulary.queries.roles import find_adaptive_period, is_masked
+from diamond.dsl.vocabulary.queries.regime import may_log_norm
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.assembly.explanation import list_disclosures
@@ -129,8 +130,6 @@ def run_session(
         wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
         shows_start = not wishes[0][0] and not any(limited for _, limited in wishes)
     checkpoint = choose_default_checkpoint(session, bool(policies))
-    # These settings limit what leaves a site, and none allows for a gradient's norm.
-    is_confidential = bool(policies or scheme.train.privacy or is_masked(scheme))
     schedule = replace(
         make_schedule(scheme.train),
         checkpoint_every=checkpoint or scheme.train.checkpoint,
@@ -142,7 +141,7 @@ def run_session(
         profiles=profile,
         branch_from=branch_from,
         shows_start=shows_start,
-        logs_norm=session.regime.has_gradients and not is_confidential,
+        logs_norm=may_log_norm(scheme, bool(policies)),
         rate_at=session.make_rate_reader(),
         # A run under a policy ignores `pauses`. A pause saves an extra checkpoint,
         # which sends bytes that the policy has not counted.

@@ -110,7 +110,7 @@ def _make_transport(
     # Pass the scheme as text, with overrides applied. The file might be edited before a
     # replacement member starts.
     arguments += [
-        *args.to_arguments("--plugin", "--patience"),
+        *args.to_arguments("--plugin", "--patience", "--profile"),
         "--scheme",
         emit_scheme(scheme),
         *(["--stage"] if hosted else []),

@@ -7,9 +7,11 @@ and the site's audit log keeps it. The list is also stored with the checkpoints.
 
 from collections.abc import Collection, Sequence
 
+from diamond.compiler.step.task import SKIPPED, SQUARED_NORM
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.python.user_datasets import count_held_out
@@ -66,16 +68,16 @@ def describe_study(
         lines += ["", masks, "", "what leaves this site, with or without a mask"]
     else:
         lines += ["", "what leaves this site, and is seen by the coordinator"]
-    if preview is None:
-        lines += _indent(
-            IN_GENERAL if find_served_pipeline(scheme, num_hosts) else _WITHOUT_PREVIEW
-        )
-        return "\n".join(lines)
-    data, study = preview
-    if isinstance(study, StageStudy):
-        return "\n".join([*lines, *_indent(list_stage_disclosures(study, site))])
-    statistics = describe_statistics(scheme, data, has_digests=False)
-    return "\n".join([*lines, *_indent(list_disclosures(study, statistics, policies))])
+    match preview:
+        case None:
+            is_stage = find_served_pipeline(scheme, num_hosts)
+            lines += _indent(IN_GENERAL if is_stage else _WITHOUT_PREVIEW)
+        case _, StageStudy() as stages:
+            lines += _indent(list_stage_disclosures(stages, site))
+        case data, Study() as study:
+            statistics = describe_statistics(scheme, data, has_digests=False)
+            lines += _indent(list_disclosures(study, statistics, policies))
+    return "\n".join(lines + _indent([*list_sent_norms(scheme, policies).values()]))
 
 
 def list_disclosures(
@@ -114,6 +116,16 @@ def list_disclosures(
     return [
         x for title, part in sections.items() for x in (f"{title}:", *_indent(part))
     ]
+
+
+def list_sent_norms(scheme: Scheme, policies: Collection[Policy]) -> dict[str, str]:
+    """Returns the metrics of the norm that may leave a site, each with its line."""
+    lines = {}
+    if may_log_norm(scheme, bool(policies)):
+        lines[SQUARED_NORM] = "whenever a loss is reported: the norm of its gradients"
+    if scheme.train.skip_spikes and not is_masked(scheme):
+        lines[SKIPPED] = "whenever a loss is reported: how many steps it has skipped"
+    return lines
 
 
 def describe_model(listing: Listing, whereabouts: str) -> str:

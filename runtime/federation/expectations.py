@@ -21,7 +21,7 @@ from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.runtime.actors.messages import FieldError, Layouts, Message, is_count
 from diamond.runtime.actors.protocol import End, NonFinite, Saved
-from diamond.runtime.actors.rounds.protocol import Instruction, ShareState
+from diamond.runtime.actors.rounds.protocol import NORM_METRICS, Instruction, ShareState
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import (
     FAILURES,
@@ -92,6 +92,25 @@ EXPECT_READY = Expected(
 _EXPECT_FAIL = Expected(Fail.kind, {"cause": list(FAILURES).__contains__})
 
 
+def expect_non_finite(max_step: int) -> Expected:
+    """Returns the message with which a site asks for a rollback."""
+    is_step = partial(is_count, limit=max_step)
+    return Expected(NonFinite.kind, {"step": is_step, "is_state": accept_any})
+
+
+def expect_done(has_loss: bool) -> Expected:
+    """Returns the message with which a site reports its steps, without any arrays."""
+    fields = {"loss": _is_float if has_loss else None, "metrics": _are_norms}
+    return Expected(SiteDone.kind, fields)
+
+
+def _are_norms(value: Any) -> bool:
+    has_names = type(value) is dict and value.keys() <= NORM_METRICS.keys()
+    return has_names and all(
+        _is_float(x) and 0 <= x <= MAX_NUMBER for x in value.values()
+    )
+
+
 class Expectations:
     """The messages that a site has yet to send (*owes*) on one connection, in order.
 
@@ -108,10 +127,11 @@ class Expectations:
     def __bool__(self) -> bool:
         return bool(self._queue)
 
-    def expect(self, messages: Sequence[Expected]) -> None:
-        """Accepts these messages in order, in place of any that were expected."""
+    def expect(self, messages: Sequence[Expected], *, appends: bool = False) -> None:
+        """Accepts these messages in order, after or in place of those expected."""
         with self._lock:
-            self._queue = deque([message] for message in messages)
+            self._queue = self._queue if appends else deque()
+            self._queue.extend([message] for message in messages)
 
     def expect_one_of(self, *choices: Expected) -> None:
         """Accepts one of these messages, in place of any that were expected."""
@@ -143,6 +163,8 @@ class Expectations:
                 expected = {x.kind: x for x in self._queue.popleft()}.get(kind)
         if expected is None:
             raise ValueError(f"sent {shorten(ascii(kind))} out of turn")
+        if expected.fields.get("metrics") is _are_norms:  # A site may withhold them.
+            header = {"metrics": {}, **header}
         if header.keys() != {"kind", *expected.fields}:
             raise ValueError(f"sent `{kind}` with other fields than the plan has")
         for name, wanted in expected.fields.items():
@@ -190,17 +212,14 @@ class RoundExpectations:
             reports.append(Expected(MetricSums.kind, fields, study.bin_layouts))
         return [*reports, Expected(End.kind)] if instruction.ends_run else reports
 
-    def expect_non_finite(self) -> Expected:
-        """Returns the message with which a site asks for a rollback."""
-        is_step = partial(is_count, limit=self._study.num_steps)
-        return Expected(NonFinite.kind, {"step": is_step, "is_state": accept_any})
-
     def expect_done(self, instruction: Instruction) -> Expected:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
         # A site that has just caught up may not have trained in its first round, in
         # which case its loss is None.
-        fields = {"loss": accept_any if instruction.catches_up else _is_float}
+        fields = {**expect_done(True).fields}
+        if instruction.catches_up:
+            fields["loss"] = accept_any
         if self._study.session.regime.may_converge:
             fields[CONVERGED] = lambda value: type(value) is bool
         return Expected(SiteDone.kind, fields, layouts)
@@ -211,7 +230,7 @@ class RoundExpectations:
         A batch is here a set of collective operations, such as all-reduces, whose
         inputs a site uploads together. A step without an exchange has none.
         """
-        if step is None or not self._study.has_exchange(step):
+        if step is None or not self._study.ends_round(step):
             return []
         island = self._study.island
         key = group, find_due_exchanges(island.get_group_plan(group), step)

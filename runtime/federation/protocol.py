@@ -25,7 +25,7 @@ The rounds follow `actors/rounds/protocol.py`, which declares their other messag
 site that connects again goes straight from Hello to SiteReady. Finish may come at any
 time after SiteReady, and a site may end with Fail at any time.
 
-If the sites are the stages of a pipeline, the steps follow `actors/stages/protocol.py`.
+If the sites are the stages of a pipeline, the steps follow `actors/rounds/pacer.py`.
 After HasModel, the coordinator then sends SendPart for each part of the site's stage,
 the site answers each with Model, and Bye comes once the whole model is saved.
 
@@ -55,9 +55,10 @@ from diamond.runtime.actors.rounds.protocol import (
     TO_MEMBER,
     Contribute,
     Instruct,
+    Passed,
+    Post,
     ShareState,
 )
-from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -247,11 +248,13 @@ class SiteDone(Message, kind="done"):
         converged: Whether a model that learns by sums is done. Other models have None.
         loss: The round's mean loss, or None if the site has not trained in it.
         arrays: The site's replica, if the instruction has asked for it.
+        metrics: The round's means of those of `Done.metrics` that may leave the site.
     """
 
     converged: bool | None = None
     loss: float | None = field(kw_only=True)
     arrays: Sequence[Array] = ()
+    metrics: dict[str, float] | None = None
 
 
 class MaskedDone(Message, kind="done"):
@@ -358,7 +361,7 @@ _BOTH_WAYS = index_kinds(Piece, Post, SendModel, Model, Decline)
 FROM_SITE = _BOTH_WAYS | index_kinds(
     *(Hello, Fetch, Scan, Summary, RosterKeys, Seals, Moments, Keys, SiteReady),
     *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
-    *(Measured, Contribute),
+    *(Measured, Contribute, Passed),
 )
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
 TO_SITE = _BOTH_WAYS | TO_MEMBER

@@ -13,12 +13,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
 
 from diamond.compiler.islands.island import Island
+from diamond.compiler.step.spikes import SPIKES_KEY
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import PREDICTED
 from diamond.dsl.emit import emit_scheme
@@ -39,6 +40,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     replicas_agree_after,
 )
 from diamond.runtime.actors.messages import Layouts
+from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
 from diamond.runtime.actors.rounds.state_transfer import (
     find_private_names,
     select_replica,
@@ -177,6 +179,8 @@ class BaseStudy(ABC):
     Attributes:
         session: The scheme with its data, its model and loss, and its exchange plan.
         num_sites: The number of replicas, or of the stages of all replicas.
+        num_replicas: The number of whole models.
+        num_stages: The sites of one replica. Site i holds stage `i % num_stages`.
         num_steps: Length of the run.
         step_examples: Number of examples that a site trains on in a step.
         known_tokenizer: At a site, the digest of the coordinator's tokenizer, if any.
@@ -184,6 +188,8 @@ class BaseStudy(ABC):
 
     session: Session
     num_sites: int
+    num_replicas: int
+    num_stages = 1
     num_steps: int
     step_examples: int
     known_tokenizer: str | None = None
@@ -208,6 +214,23 @@ class BaseStudy(ABC):
     def start_sketch(self) -> list[float]:
         """The result of `sketch_arrays` that identifies the initial weights."""
 
+    @abstractmethod
+    def make_round_config(self, min_sites: int) -> RoundConfig:
+        """Returns the settings of the coordinator."""
+
+    @abstractmethod
+    def ends_round(self, step: int) -> bool:
+        """Returns whether a zero-based step is the last of its round."""
+
+    @abstractmethod
+    def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
+        """Returns whether the scheme calls for an evaluation after `step` steps."""
+
+    def find_round_end(self, start: int) -> int:
+        """Returns the step count at the end of the round that has step `start`."""
+        steps = range(start, self.num_steps)
+        return next((s + 1 for s in steps if self.ends_round(s)), self.num_steps)
+
     def has_same_start(self, sketch: list[float]) -> bool:
         """Returns whether another `start_sketch` is that of the same weights."""
         limit = START_TOLERANCE * self.start_sketch[0]
@@ -218,6 +241,9 @@ class BaseStudy(ABC):
         return self.session.plan.wire_bytes()
 
 
+StudyT = TypeVar("StudyT", bound=BaseStudy)
+
+
 class Study(BaseStudy):
     """A scheme as planned for sites that are replicas, with the timetable of rounds.
 
@@ -225,35 +251,37 @@ class Study(BaseStudy):
         island: The training program of one site, which is compiled on first use.
         binned: How a site counts its held-out examples in bins of scores for `auroc`,
             or None if the scheme does not need that.
-        has_exchange: Returns whether the sites exchange in a zero-based step.
     """
 
     def __init__(self, session: Session, devices: list[jax.Device]) -> None:
         self.session = session
-        scheme, task = session.scheme, session.task
-        self.num_sites, self.num_steps = scheme.mesh[0].size, scheme.train.steps
+        scheme, task = session.scheme, session.logged_task
+        self.num_sites = self.num_replicas = scheme.mesh[0].size
+        self.num_steps = scheme.train.steps
         shapes = session.step_shapes
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
         self.binned = choose_bins(self.island.program, session.data)
         self.bin_layouts = [self.binned.layout] if self.binned else []
         self._course = max((x.course for x in session.plan.agreements), default=())
-        self.has_exchange = self.island.has_collectives
         self.step_examples = session.step_examples // self.num_sites
         if session.regime.step_reads_all_rows:
             assert isinstance(session.data, SiteDataset)
             own = session.data.datasets.values()
             self.step_examples = sum(data.num_examples or 0 for data in own)
 
-    def find_round_end(self, start: int) -> int:
-        """Returns the step count at the end of the round that begins at `start`."""
-        steps = range(start, self.num_steps)
-        return next((s + 1 for s in steps if self.has_exchange(s)), self.num_steps)
+    def ends_round(self, step: int) -> bool:
+        """Returns whether the sites exchange in a zero-based step."""
+        return self.island.has_collectives(step)
+
+    def make_round_config(self, min_sites: int) -> RoundConfig:
+        """Returns the settings of the scheme's outermost axis."""
+        return make_round_config(self.session.scheme, min_sites)
 
     def is_round_end(self, step: int) -> bool:
         """Returns whether one round ends and the next begins after `step` steps."""
         is_inside = 0 < step < self.num_steps
-        return self.has_exchange(step - 1) if is_inside else step in (0, self.num_steps)
+        return self.ends_round(step - 1) if is_inside else step in (0, self.num_steps)
 
     def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the round that ends after `step` steps is evaluated."""
@@ -324,13 +352,13 @@ class Study(BaseStudy):
         # The optimizer's state normally differs between sites. It does not if only
         # gradients have been exchanged so far, as in a scheme that begins with
         # synchronous steps. Every site has then applied the same mean gradients, so
-        # that state is common too.
+        # that state is common too, and so are the recent norms.
         if all(
             exchange.subject == "gradients" or exchange.agreement.start >= step
             for exchange in self.session.plan.exchanges
             if exchange.agreement.axis == axis
         ):
-            common.append("optimizer/")
+            common += ["optimizer/", f"rules/{SPIKES_KEY}"]
         own = resize.find_per_replica_names(state, axis)
         private = {name for name in own if not name.startswith(tuple(common))}
         private |= find_private_names(state, axis)

@@ -58,7 +58,7 @@ def test_only_schemes_that_the_actors_accept_get_hosts():
 
     assert find_planned_stages(load())
     assert not find_runnable_stages(load(pipeline="schedule = interleaved, chunks = 2"))
-    assert not find_runnable_stages(load(more="train { skip_spikes = 6 }"))
+    assert find_runnable_stages(load(more="train { skip_spikes = 6 }"))
     inner = {"mesh": REPLICAS, "more": "replicas over site { }"}
     assert find_planned_stages(load(**inner)).num_hosts == 4
     assert not find_planned_stages(load(link="600 Gbit/s, 5 us", **inner))

@@ -122,12 +122,11 @@ def test_no_held_out_document_is_in_a_shard(call):
     assert (len(trained), len(held_out - trained)) == (6000, 200)
 
 
-def test_serve_says_what_to_remove_from_the_shards():
+def test_the_shards_can_be_served_as_they_are():
     text = (ROOT / "runtime/cli/templates/shards.diamond.in").read_text()
     text = text.replace("$name", "p")
-    [refusal] = list_objections(load_text(text)[0], "serve")
-    assert refusal.startswith("`skip_spikes`") and "remove it from `train`" in refusal
-    scheme, _ = load_text(text.replace("skip_spikes = 6", ""))
+    scheme, _ = load_text(text)
+    assert list_objections(scheme, "serve") == []
     check_site_scheme(scheme, None, has_policy=False)
 
 

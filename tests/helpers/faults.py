@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.inbox import Inbox
 
 
 def write_digits(reduce, seed=0, partition="even"):
@@ -22,15 +22,15 @@ def write_digits(reduce, seed=0, partition="even"):
 
 def scale_updates(monkeypatch, factor, rank=0):
     """Multiplies all that a rank contributes. Returns the steps at which it has."""
-    communicate, steps = RoundMember._communicate, []
+    communicate, steps = Inbox.communicate, []
 
-    def send(self, is_last, contributions):
-        if self._instruction.rank == rank:
-            steps.append(self._instruction.step)
+    def send(self, is_last, contributions, **options):
+        if self.instruction.rank == rank:
+            steps.append(self.instruction.step)
             contributions = [
                 replace(each, operand=factor * each.operand) for each in contributions
             ]
-        return communicate(self, is_last, contributions)
+        return communicate(self, is_last, contributions, **options)
 
-    monkeypatch.setattr(RoundMember, "_communicate", send)
+    monkeypatch.setattr(Inbox, "communicate", send)
     return steps

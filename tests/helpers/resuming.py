@@ -8,13 +8,12 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.actors.stages.member import ask_for_host, run_stage
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import iter_records
 from tests.helpers.islands import BOUND, compile_scheme
-from tests.helpers.stages import compile_stages
+from tests.helpers.stages import compile_stages, run_stage
 from tests.helpers.threads import MortalThreads
 
 STEP_4 = "checkpoints/step-00000004"
@@ -34,8 +33,7 @@ def launch(text, folder, kill_at=(), root=None, **options):
             return train(Job(session, run), link)
         template, programs = compile_stages(text, root)
         job = StageJob(template.hosted, template.session, run)
-        host = ask_for_host(link)
-        return run_stage(job, programs[host % len(programs)], host, link)
+        return run_stage(job, programs, link)
 
     return launch_islands(
         scheme,

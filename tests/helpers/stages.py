@@ -14,7 +14,12 @@ from diamond.runtime.actors.check import check_stages
 from diamond.runtime.actors.event_loop import run_event_loop
 from diamond.runtime.actors.roles import make_coordinator
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.actors.stages.member import ask_for_host, compile_stage, run_stage
+from diamond.runtime.actors.stages.member import (
+    ask_for_host,
+    compile_stage,
+    make_stage_member,
+)
+from diamond.runtime.actors.stages.saving import SharedStageDuties
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.reference import ReferenceEngine
@@ -73,6 +78,13 @@ def compile_stages(text, root, model=None):
     session = open_joined_session(hosted, root, user_parts=UserParts(model=model))
     job = StageJob(hosted, session, RunDirectory(Path("no")))
     return job, [compile_stage(job, i, jax.devices()) for i in range(len(job.parts))]
+
+
+def run_stage(job, programs, link):
+    """Is the life of a member, which finds its stage compiled."""
+    host = ask_for_host(link)
+    duties = functools.partial(SharedStageDuties, job, programs[host % len(programs)])
+    make_stage_member(job, host, duties).run(link)
 
 
 class Run(NamedTuple):
@@ -142,15 +154,13 @@ def simulate(
     job = StageJob(template.hosted, template.session, RunDirectory(run_dir))
     job.parts, events = template.parts, []
 
-    def run_member(member, link):
-        host = ask_for_host(link)
-        run_stage(job, programs[host % len(programs)], host, link)
-
     def log_event(event, **fields):
         events.append({"event": event, **fields})
 
     coordinator = make_coordinator(job, 1, job.find_start, log_event)
-    with MortalThreads(run_member, seed=seed, **fates) as transport:
+    with MortalThreads(
+        lambda _, link: run_stage(job, programs, link), seed=seed, **fates
+    ) as transport:
         run_event_loop(
             coordinator,
             transport,

@@ -17,7 +17,6 @@ from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.site import join
-from diamond.runtime.federation.stages.duties import SiteStageDuties
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
@@ -124,8 +123,8 @@ class Consortium:
             method = getattr(model_store.ModelStore, name)
             monkeypatch.setattr(model_store.ModelStore, name, _locked(method, lock))
         for name in ("save", "restore"):
-            method = getattr(SiteStageDuties, name)
-            monkeypatch.setattr(SiteStageDuties, name, _locked(method, lock))
+            method = getattr(model_store.SiteStore, name)
+            monkeypatch.setattr(model_store.SiteStore, name, _locked(method, lock))
 
     def site_dir(self, site):
         return self.folder / f"site{site}" / "run"

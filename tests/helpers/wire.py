@@ -16,7 +16,8 @@ _INSTRUCTION = (
     '"sends_replica": false, "best_step": null, "left_out": [], "catches_up": false'
 )
 _SCHEME = '"kind": "scheme", "text": "...", "run": "5f", "format": 4, "restarts": 0'
-_POST = '{"kind": "post", "sender": 0, "to": [1, 2], "topic": "batch"}'
+_POST = '{"kind": "post", "sender": 0, "to": [1, 2], "topic": "batch", "generation": 3}'
+_ASSIGN = '{"kind": "assign", "host": 1}'
 
 FROM_SITE = (
     '{"kind": "hello", "version": "0.3.0"}',
@@ -32,6 +33,8 @@ FROM_SITE = (
     '{"kind": "piece"}',
     '{"kind": "done", "loss": 0.5}',
     '{"kind": "done", "loss": null}',
+    '{"kind": "done", "loss": 0.5, "metrics": {"squared_grad_norm": 4.0}}',
+    '{"kind": "passed"}',
     '{"kind": "done", "converged": false, "loss": 0.5}',
     '{"kind": "give"}',
     '{"kind": "saved", "step": 2}',
@@ -76,6 +79,8 @@ TO_SITE = (
     '{"kind": "model"}',
     '{"kind": "decline"}',
     '{"kind": "bye"}',
+    f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "generation": 3}}',
+    _ASSIGN,
 )
 SERVED_HEADERS = (*FROM_SITE, *FROM_MASKED_SITE, *TO_SITE)
 
@@ -83,8 +88,11 @@ FROM_MEMBER = (
     '{"kind": "running", "host": "node1", "pid": 7}',
     '{"kind": "sit"}',
     '{"kind": "meet", "attempt": 1, "last": true, "ops": [["all-reduce", false, []]]}',
-    '{"kind": "done", "losses": [0.5, 0.25]}',
-    '{"kind": "done", "losses": [0.5], "converged": true}',
+    '{"kind": "done", "losses": [0.5, 0.25], "metrics": {"skipped_steps": [0.0, 1.0]}}',
+    '{"kind": "ask_for_host"}',
+    '{"kind": "passed"}',
+    _POST,
+    '{"kind": "done", "losses": [0.5], "converged": true, "metrics": {}}',
     '{"kind": "give"}',
     '{"kind": "pull"}',
     '{"kind": "push", "loss": 0.5}',
@@ -101,6 +109,8 @@ TO_ROUND_MEMBER = (
     '{"kind": "results"}',
     '{"kind": "state"}',
     '{"kind": "rollback"}',
+    _ASSIGN,
+    _POST,
 )
 TO_SERVER_MEMBER = (
     '{"kind": "train", "shard_id": 5, "step": 2}',

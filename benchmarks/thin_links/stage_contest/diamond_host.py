@@ -20,11 +20,11 @@ from diamond.runtime.cli.start import main  # noqa: E402
 class _WatchedStepper(StageStepper):
     """Takes the usual steps, and leaves the average by its parameters' paths."""
 
-    def take_step(self, *arguments: Any) -> None:
+    def train(self, *arguments: Any) -> None:
         stage, step = self._mailbox.host, int(self.state.step)
         if step == 0:
             write_snapshot(stage, 0, None)
-        super().take_step(*arguments)
+        super().train(*arguments)
         tensors = self._program.island.context.plan.tensors
         pairs = zip(tensors, jax.tree.leaves(self.state.average), strict=True)
         average = {x.path: np.asarray(leaf).reshape(x.shape) for x, leaf in pairs}

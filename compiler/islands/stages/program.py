@@ -41,7 +41,7 @@ from diamond.compiler.plan.plan import (
 from diamond.compiler.step.member_step import (
     select_exchanges,
 )
-from diamond.compiler.step.state import State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import KEEPS_PART, Batch, BatchShapes, Params, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -213,7 +213,7 @@ class StageProgram:
                 state, self.make_sums(), 0, communicate, due
             )
             call = self.start_update(state, gradients, np.asarray(square), 0, due)
-            arrays, _ = finish_call(call, communicate)
+            arrays: StateArrays = finish_call(call, communicate)[0]
             state = State(state.step, *arrays, state.average)
             del call, gradients, arrays  # The next turn needs their memory.
             jax.block_until_ready(state.params)

@@ -7,7 +7,9 @@ in `dsl/vocabulary/registry.py` states its regime.
 
 from diamond.dsl.vocabulary.base.entries import BY_SUMS, ModelEntry, Regime
 from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.dsl.vocabulary.registry import MODELS
+from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def find_regime(model: object) -> Regime:
@@ -40,3 +42,10 @@ def has_clusters(model: object) -> bool:
     # A plugin's model may use the name `errors` for something else.
     is_built_in = bool(find_model_entry(model).name)
     return is_built_in and getattr(model, "errors", None) == "clustered"
+
+
+def may_log_norm(scheme: Scheme, has_policy: bool) -> bool:
+    """Returns whether the norm of a site's gradients may leave it, for the log."""
+    # These settings limit what leaves a site, and none allows for a gradient's norm.
+    is_confidential = has_policy or scheme.train.privacy or is_masked(scheme)
+    return find_regime(scheme.model).has_gradients and not is_confidential

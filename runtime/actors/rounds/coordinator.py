@@ -1,9 +1,11 @@
 """The coordinator of training in rounds; see `protocol` for terms and messages.
 
-It assigns ranks and batch shards to members (replica processes), and evaluates the
+It assigns ranks and batch shards to members, and evaluates the
 collectives of each round's *group*. With a quorum, the group exchanges without its
 slow members. These *late* members contribute to a later round instead. Afterwards they
 adopt the state of an up-to-date member, the *leader*, as new members do.
+
+A member is here a whole replica, since `teams.py` speaks for all hosts of one.
 """
 
 import math
@@ -34,7 +36,8 @@ class RoundCoordinator:
     Args:
         config: Group size and quorum settings.
         controller: Has the run's options and history.
-        has_exchange: Whether a given optimizer step has collectives across members.
+        ends_round: Whether a given optimizer step is the last of its round. Unless
+            `config.is_paced`, these are the steps with collectives across members.
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
         log_event: Receives every decision, in the on-disk format of `journal`.
         find_holders: Selects the ready members that have a step's checkpoint.
@@ -46,16 +49,18 @@ class RoundCoordinator:
         self,
         config: protocol.RoundConfig,
         controller: RunController,
-        has_exchange: Callable[[int], bool],
+        ends_round: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
         find_holders: Callable[[list[int], int], list[int]] = lambda ready, _: ready,
         can_catch_up: Callable[[int], bool] = lambda member: False,
         count_awaited: Callable[[], int] | None = None,
     ) -> None:
-        self._config, self._log_event, self._is_stopping = config, log_event, False
-        self._decisions = Decisions(controller, config.num_ranks)
-        self._has_exchange, self._find_start = has_exchange, find_start
+        self._config = config
+        self._log_event = log_event
+        self._is_stopping = False
+        self._decisions = Decisions(controller, config.num_ranks, config.shows_start)
+        self._ends_round, self._find_start = ends_round, find_start
         self._find_holders, self._can_catch_up = find_holders, can_catch_up
         self._count_awaited = count_awaited or (lambda: config.num_ranks)
         self._stragglers = StragglerPolicy(config.quorum, config.grace_seconds)
@@ -67,7 +72,9 @@ class RoundCoordinator:
     def _reset(self) -> Replies:
         """Forgets all members, and tells the blocked ones to roll back."""
         self._spares: set[int] = set()  # ready members without a rank
-        self._roster = Roster(self._config.num_ranks, has_sites=self._config.has_sites)
+        self._roster = Roster(
+            self._config.num_ranks, has_sites=self._config.has_fixed_ranks
+        )
         self._group: list[int] = []  # in rank order, and empty until training starts
         self._arrived: dict[int, Any] = {}  # the group's unanswered Contribute or Done
         self._is_exchange_due = False  # whether the round has collectives left
@@ -141,11 +148,12 @@ class RoundCoordinator:
         """Continues without a lost member, or rolls back if too few remain."""
         self._blocked.discard(member)
         self._spares.discard(member)
-        if self._finishers:
+        # A pipeline's last checkpoint and evaluation need all hosts, like any other.
+        if self._finishers and not self._config.is_paced:
             # Sites all finish at once, so only the loss of the last one matters.
             others = self._finishers.keys() - {member}
             is_first = member == next(iter(self._finishers))
-            was_finishing = not others if self._config.has_sites else is_first
+            was_finishing = not others if self._config.has_fixed_ranks else is_first
             self._finishers.pop(member, None)
             return self._instruct_finisher() if was_finishing else []
         if member not in self._roster:
@@ -176,6 +184,16 @@ class RoundCoordinator:
     def stop(self) -> None:
         """Saves and ends the run after the current round."""
         self._is_stopping = True
+
+    def pauses_at(self, step: int) -> bool:
+        """Returns whether members save or evaluate if the round ends at `step`."""
+        is_due = any(self._decisions.controller.find_due(self.step, step))
+        return is_due or self._is_stopping or step >= self._decisions.num_steps
+
+    def end_round_at(self, step: int) -> None:
+        """Takes back what was dealt from `step` on, which a pacer has not passed on."""
+        self._ledger = self._config.make_ledger(self._decisions.num_steps, step)
+        self._round_length = step - self.step
 
     def _try_start(self, now: float) -> Replies:
         """Starts from the latest checkpoint if enough members are ready."""
@@ -235,8 +253,8 @@ class RoundCoordinator:
         ranks = self._roster.get_ranks(self._group)
         late = self._roster.get_ranks(m for m in self._group if m in self._late)
         step = self._ledger.step
-        losses = [reports[m].losses for m in self._group]
-        self._log_event("met", step=step, places=ranks, late=late, losses=losses)
+        fields = protocol.list_reports([reports[m] for m in self._group])
+        self._log_event("met", step=step, places=ranks, late=late, **fields)
         if any(report.converged for report in reports.values()):
             self._decisions.converge(self._ledger.end_early())
             self._log_event(CONVERGED, step=step)
@@ -258,7 +276,7 @@ class RoundCoordinator:
         base = Instruction(clock=clock, step=step, restores=not self._group)
         # Admit members only right after an exchange. Otherwise they would copy the
         # leader's local progress, which would then count twice.
-        has_exchanged = self._round_length > 0 and self._has_exchange(clock - 1)
+        has_exchanged = self._round_length > 0 and self._ends_round(clock - 1)
         admits = has_exchanged or base.restores
         newcomers = roster.admit(sorted(self._spares)) if admits else []
         self._spares.difference_update(roster)
@@ -268,7 +286,7 @@ class RoundCoordinator:
         max_length = 0 if self._is_stopping else ledger.count_steps_left(len(members))
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
         # Sites send it after the last step, and save their own replicas at a stop.
-        if (previous.sends_replica or self._config.has_sites) and max_length == 0:
+        if (previous.sends_replica or self._config.has_fixed_ranks) and max_length == 0:
             if not self._is_stopping:
                 step = max(step, decisions.num_steps)
             due = decisions.plan(previous.step, step, ends_run=True)
@@ -280,8 +298,9 @@ class RoundCoordinator:
         # The round ends with the next exchange, or with the data.
         self._round_length, self._is_exchange_due = 0, False
         while self._round_length < max_length and not self._is_exchange_due:
-            self._is_exchange_due = self._has_exchange(clock + self._round_length)
+            self._is_exchange_due = self._ends_round(clock + self._round_length)
             self._round_length += 1
+        self._is_exchange_due &= not self._config.is_paced  # The pacer sees to it.
         shard_ids = ledger.assign(roster.get_ranks(members), self._round_length)
         shard_ids = {r: decisions.skip_batches(ids) for r, ids in shard_ids.items()}
         self._choose_group(members, now)
@@ -313,10 +332,12 @@ class RoundCoordinator:
         )
 
         duties = replace(self._round, **decisions.plan(previous.step, step))
+        if self._config.is_paced and decisions.lacks_evaluation(step):
+            duties = replace(duties, evaluates=True)
         replies = {}
         for member in members:
-            is_site = self._config.has_sites and member in up_to_date
-            has_duties = is_site or member == leader
+            has_own_duties = self._config.has_fixed_ranks and member in up_to_date
+            has_duties = has_own_duties or member == leader
             instruction = replace(
                 duties if has_duties else self._round,
                 # A straggler that is not awaited still needs a group that contains it.
@@ -352,7 +373,7 @@ class RoundCoordinator:
     def _instruct_finisher(self) -> Replies:
         """Asks all sites to end the run, or else the first candidate."""
         candidates = list(self._finishers.items())
-        instructed = candidates if self._config.has_sites else candidates[:1]
+        instructed = candidates if self._config.has_fixed_ranks else candidates[:1]
         return self._reply(instructed) if candidates else self._reset()
 
     def _shrink_group(self, members: list[int], now: float) -> Replies:
@@ -400,6 +421,11 @@ class RoundCoordinator:
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
         """Returns `replies` as a list, and marks their recipients as unblocked."""
         outgoing = list(replies)
-        # A member that is to receive a state stays blocked after its instruction.
-        self._blocked -= {m for m, _ in outgoing if m not in self._transfers}
+        for member, reply in outgoing:
+            # After its instruction, a member may wait for a state, and a paced team for
+            # another team. Neither would learn of a rollback unless it was told at
+            # once.
+            is_paced = self._config.is_paced and isinstance(reply, protocol.Train)
+            if not is_paced and member not in self._transfers:
+                self._blocked.discard(member)
         return outgoing

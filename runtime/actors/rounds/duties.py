@@ -1,11 +1,12 @@
 """What a member does between two rounds: restore, share, save and evaluate a state.
 
-A member is a process that trains one model replica. These duties depend on whether it
-shares the run directory and the data with the others, whereas its training does not.
+These duties depend on whether the member shares the run directory and the data with the
+others, whereas its training does not.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Protocol
+from functools import cached_property
 
 import numpy as np
 
@@ -13,7 +14,7 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.messages import Array, Message
-from diamond.runtime.actors.protocol import Ready, Saved
+from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.state_transfer import (
     broadcast_to_members,
@@ -28,31 +29,29 @@ from diamond.runtime.data import Batch
 from diamond.runtime.training.saving.restore import MergedPlace
 
 
-class Duties(Protocol):
-    """A member's access to data and checkpoints."""
+class Duties(ABC):
+    """A member's access to its checkpoints, and to the states of other members.
 
-    @property
-    def trial_batch(self) -> Batch:
-        """A batch for steps whose result is not used."""
+    Args:
+        program: The program of the member's replica or stage.
+    """
 
-    def announce(self) -> Ready:
-        """Returns the message with which a member asks for a rank."""
+    def __init__(self, program: Program) -> None:
+        self._program, self._axis = program, program.scheme.mesh[0].name
 
-    def read_shard(self, shard_id: int) -> Batch:
-        """Reads a batch shard. Another thread may call this."""
-
-    def put_back(self, count: int) -> None:
-        """Learns that no step has used the last `count` shards that were read."""
-
+    @abstractmethod
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint of `instruction.step`."""
 
     def export_state(self, state: State) -> list[Array]:
-        """Returns what a new or late member needs of `state`."""
+        """Returns what a newcomer needs: all but residuals and corrections."""
+        return export_shared_state(state, self._axis)
 
     def import_state(self, state: State, arrays: Sequence[Array]) -> State:
         """Adopts the result of another member's `export_state`."""
+        return import_shared_state(state, self._axis, arrays)
 
+    @abstractmethod
     def report(
         self, state: State, instruction: Instruction, mean: Sequence[Array]
     ) -> Iterator[Message]:
@@ -62,7 +61,23 @@ class Duties(Protocol):
         """
 
 
-class SharedDuties:
+class ReplicaDuties(Duties):
+    """The `Duties` of a whole replica, which also reads its own data."""
+
+    @abstractmethod
+    def read_shard(self, shard_id: int) -> Batch:
+        """Reads a batch shard. Another thread may call this."""
+
+    @cached_property
+    def trial_batch(self) -> Batch:
+        """A batch for steps whose result is not used."""
+        return self.read_shard(0)
+
+    def put_back(self, count: int) -> None:
+        """Learns that no step has used the last `count` shards that were read."""
+
+
+class SharedDuties(ReplicaDuties):
     """The `Duties` of a member that acts for all, in a run directory that all share.
 
     Args:
@@ -71,26 +86,14 @@ class SharedDuties:
     """
 
     def __init__(self, job: Job, program: Program) -> None:
-        self._job, self._program = job, program
-        self._axis = program.scheme.mesh[0].name
+        super().__init__(program)
+        self._job = job
         self._place = MergedPlace(program)
         job.store.allow_non_finite_of(self._place.init())
-
-    @property
-    def trial_batch(self) -> Batch:
-        """The first batch shard."""
-        return self._job.read_shard(0)
-
-    def announce(self) -> Ready:
-        """Asks for any rank."""
-        return Ready()
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard of any rank."""
         return self._job.read_to_train(shard_id)
-
-    def put_back(self, count: int) -> None:
-        """Does nothing, since these shards can be read again at no cost."""
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint, merging the replicas that it has."""
@@ -98,14 +101,6 @@ class SharedDuties:
         # A checkpoint counts global batches, but a live state counts optimizer steps.
         # The two differ if members were missing.
         return state._replace(step=np.array(instruction.clock, np.int32))
-
-    def export_state(self, state: State) -> list[Array]:
-        """Returns all of `state` but the residuals and the drift correction."""
-        return export_shared_state(state, self._axis)
-
-    def import_state(self, state: State, arrays: Sequence[Array]) -> State:
-        """Inverts `export_state`."""
-        return import_shared_state(state, self._axis, arrays)
 
     def report(
         self, state: State, instruction: Instruction, mean: Sequence[Array]

@@ -1,8 +1,8 @@
 """Configuration and messages of training in rounds.
 
-A *member* is a process that trains one model replica. In a *round*, every member takes
-local steps up to and including the next step with collectives across members. The
-members that take part in these collectives are the round's *group*.
+In a *round*, every replica takes local steps up to and including the next step with
+collectives across replicas. Those that take part in them are the round's *group*. A
+replica is trained by a *team* of members, which `teams.py` presents as a single one.
 
     member sends    coordinator replies
     Ready           Train with an `Instruction`, once the member has a rank
@@ -13,18 +13,26 @@ members that take part in these collectives are the round's *group*.
     Measured        nothing
     NonFinite       Rollback
 
+The stages of a pipeline send three more kinds. A *host* is the place of one stage in
+one replica, and has the number r S + s for stage s of S in replica r.
+
+    AskForHost      Assign, once a host is free. The member then compiles its stage
+    Post            the same Post, to the hosts that it names
+    Passed          Train for the team's next step; see `pacer.py`
+
 Any reply may be Rollback instead. The member then discards its state and sends Ready.
 `actors/protocol.py` declares the messages that the members of a server send too. The
 kinds are stored in event logs, so a change would break the replay of existing runs.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution, evaluate_collective
+from diamond.compiler.step.task import SKIPPED, SQUARED_NORM
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.queries.members import count_witnesses, find_outer_replicas
 from diamond.dsl.vocabulary.queries.roles import get_partition
@@ -44,9 +52,13 @@ class RoundConfig:
             for all live members.
         grace_seconds: Longest time that a quorum waits for the others.
         is_partitioned: Whether each rank has private training data.
-        has_sites: Whether members share no files. Each then has a fixed rank, and
-            saves and evaluates by itself.
+        has_sites: Whether members share no files. Each then has its place in its
+            id, as `roster.py` explains.
         num_witnesses: Members that must vouch for a state; see `witnesses`.
+        num_stages: Number of hosts in each replica's team.
+        axes: The names of the axes of replicas and of stages, for the log of posts.
+        is_paced: Whether a `Pacer` leads the teams, so that any loss sends all back.
+        shows_start: Whether paced teams evaluate the model before the first step.
     """
 
     num_ranks: int
@@ -56,6 +68,15 @@ class RoundConfig:
     is_partitioned: bool = False
     has_sites: bool = False
     num_witnesses: int = 1
+    num_stages: int = 1
+    axes: tuple[str, ...] = ("",)
+    is_paced: bool = False
+    shows_start: bool = False
+
+    @property
+    def has_fixed_ranks(self) -> bool:
+        """Whether each replica has its own rank, and its own part in a checkpoint."""
+        return self.has_sites or self.num_stages > 1
 
     @property
     def min_group_size(self) -> int:
@@ -64,7 +85,7 @@ class RoundConfig:
 
     def make_ledger(self, num_steps: int, start_step: int) -> ShardLedger:
         """Returns the ledger of a run that starts or resumes at `start_step`."""
-        cls = LockstepLedger if self.has_sites else ShardLedger
+        cls = LockstepLedger if self.has_fixed_ranks else ShardLedger
         return cls(
             self.num_ranks, num_steps, start_step, is_partitioned=self.is_partitioned
         )
@@ -96,7 +117,8 @@ class Instruction:
         rank: The recipient's index along the outermost mesh axis.
         clock: Optimizer steps taken so far, which determine the collectives due.
         step: Global batches consumed so far. It lags `clock` once members were missing.
-        shard_ids: Batch shards to train on, one per step.
+        shard_ids: Batch shards to train on, one per step up to the end of the round.
+            A stage takes only the first step, and then gets a new instruction.
         newcomers: Ranks that a new member has taken over in this round.
         restores: Whether to load the checkpoint of `step` (the initial state for 0).
         receives_state: Whether to wait for another member's state and adopt it.
@@ -141,12 +163,14 @@ class Instruct(Message):
             `federation/record.py`.
         keys: Under masks, the offers of all sites, in the first round of a history.
             `federation/masks/keys.py` checks them.
+        generation: For a team of several hosts, the number that its posts carry.
     """
 
     instruction: Instruction
     arrays: Sequence[Array] = ()
     history: str | None = None
     keys: Any = None
+    generation: int | None = None
 
 
 class Train(Instruct, kind="train"):
@@ -180,17 +204,19 @@ class Results(Message, kind="results"):
 
 
 class Done(Message, kind="done"):
-    """The member has finished its round.
+    """The member has finished the steps of an instruction.
 
     Attributes:
-        losses: The loss of each of its steps.
+        losses: The loss of each of its steps. Among stages, only the last has any.
         converged: Whether a model that learns by sums is done. Other models have None.
         arrays: The member's replica, if the instruction has asked for it.
+        metrics: Each step's value of those `NORM_METRICS` that the member reports.
     """
 
     losses: list[float]
     converged: bool | None = None
     arrays: Sequence[Array] = ()
+    metrics: dict[str, list[float]] = field(default_factory=dict)
 
 
 class ShareState(Message, kind="give"):
@@ -209,8 +235,76 @@ class Rollback(Message, kind="rollback"):
     """The run goes back to its latest checkpoint."""
 
 
-FROM_MEMBER = index_kinds(Contribute, Done, ShareState)
-TO_MEMBER = index_kinds(Train, Regroup, Results, AdoptState, Rollback)
+class AskForHost(Message, kind="ask_for_host"):
+    """A new member has opened the run, and asks which stage it is to be."""
+
+
+class Assign(Message, kind="assign"):
+    """The coordinator gives a member the `host` whose stage it is to compile."""
+
+    host: int
+
+
+class Passed(Message, kind="passed"):
+    """All microbatches of a step have passed the last stage, with a finite loss."""
+
+
+class Post(Message, kind="post"):
+    """One host writes to others; see `routes.py`.
+
+    Attributes:
+        sender: The host that writes.
+        to: The hosts that get a copy.
+        topic: What the message is about, such as `activations`.
+        text: The content, if it is not in `arrays`.
+        generation: That of the sender's team.
+    """
+
+    is_logged = False  # Posts are too many to log, and decide nothing.
+
+    sender: int
+    to: tuple[int, ...]
+    topic: str
+    arrays: Sequence[Array] = ()
+    text: str | None = None
+    generation: int = 0
+
+
+FROM_MEMBER = index_kinds(Contribute, Done, ShareState, AskForHost, Passed, Post)
+TO_MEMBER = index_kinds(Train, Regroup, Results, AdoptState, Rollback, Assign, Post)
+# Each of these metrics of a step maps to what makes a team's value of its stages'.
+NORM_METRICS: dict[str, Callable[..., float]] = {SQUARED_NORM: sum, SKIPPED: max}
+
+
+def read_norms(steps: Sequence[Mapping[str, Any]]) -> dict[str, list[float]]:
+    """Returns `Done.metrics` for the outputs of steps, as means over the devices.
+
+    A norm that is not finite is left out. The next loss or checkpoint reports that.
+    """
+    names = [name for name in NORM_METRICS if steps and name in steps[0]]
+    values = {n: [float(np.asarray(x[n]).mean()) for x in steps] for n in names}
+    return {name: x for name, x in values.items() if np.isfinite(x).all()}
+
+
+def join_parts(parts: Sequence[Any]) -> Message:
+    """Returns a team's Contribute, ShareState or Done, given that of each stage."""
+    last, joined = parts[-1], dict[str, Any]()
+    if isinstance(last, Contribute):
+        joined["ops"] = tuple(op for part in parts for op in part.ops)
+    elif isinstance(last, Done):
+        joined["metrics"] = {
+            name: [*map(join, zip(*(x.metrics[name] for x in parts), strict=True))]
+            for name, join in NORM_METRICS.items()
+            if all(name in part.metrics for part in parts)
+        }
+    arrays = [array for part in parts for array in part.arrays]
+    message: Message = replace(last, arrays=arrays, **joined)
+    return message
+
+
+def list_reports(reports: Sequence[Done]) -> dict[str, Any]:
+    """Returns the fields that the event "met" has for the replicas' reports."""
+    return {n: [getattr(x, n) for x in reports] for n in ("losses", "metrics")}
 
 
 def encode_contributions(

@@ -17,11 +17,13 @@ from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.job import Job
+from diamond.runtime.actors.rounds.protocol import RoundConfig
 from diamond.runtime.checkpoints.stacks import BLOCKS_KEY, SEPARATE
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.saving.run_store import describe_session
+from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session
 
 
@@ -66,6 +68,20 @@ class StageJob(Job):
         """
         is_pretrained = self.session.task.load_weights is not None
         return is_pretrained and self.session.scheme.train.evaluate is not None
+
+    def make_round_config(self, min_members: int) -> RoundConfig:
+        """Returns the settings of a pipeline, which needs all its hosts."""
+        count, size = self.hosted.num_replicas, self.hosted.axis.size
+        config = RoundConfig(count, min_members=count, num_stages=size, is_paced=True)
+        axes = tuple(axis.name for axis in self.hosted.axes)
+        return replace(config, axes=axes, shows_start=self.shows_start)
+
+    def ends_round(self, clock: int) -> bool:
+        """Also ends a round for a checkpoint or an evaluation, at its exact step."""
+        train = self.session.scheme.train
+        periods = train.checkpoint, train.archive, train.evaluate
+        is_due = any(crosses_multiple(clock, clock + 1, every) for every in periods)
+        return is_due or self.hosted.num_replicas == 1 or super().ends_round(clock)
 
     def count_wire_bytes(self) -> dict[str, float]:
         """Returns the most bytes that a device sends in a step, on average, by axis."""

@@ -1,44 +1,29 @@
-"""Sorts the messages that reach a stage, which come in no fixed order.
+"""Writes and reads the posts of one stage, in the generation of its team."""
 
-A stage hears from both neighbors, from its replicas and from the coordinator over one
-link. It takes each kind of message when it is ready for it, and the others wait here.
-"""
-
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.actors.messages import Array, Message, to_typed
-from diamond.runtime.actors.rounds import protocol as rounds
-from diamond.runtime.actors.rounds.member import RollbackError
-from diamond.runtime.actors.stages.protocol import TO_MEMBER, Post
-from diamond.runtime.actors.transports.interface import Link
-
-COORDINATOR = -1  # stands in for the sender of every message that is no `Post`
+from diamond.runtime.actors.rounds.inbox import Inbox
+from diamond.runtime.actors.rounds.protocol import Post
+from diamond.runtime.actors.rounds.routes import Routes
 
 
+@dataclass
 class Mailbox:
-    """A host's messages from one start of training until the next rollback.
-
-    From then on, every method that waits for a message raises `RollbackError`.
-
-    Args:
-        link: The connection to the coordinator.
-        host: This member's host.
-        has_mail: Says whether `link` has a message that it can return at once.
+    """A host's posts from one start of training until the next rollback.
 
     Attributes:
-        on_results: If set, it gets the results of collectives as soon as they come.
+        host: This member's host.
+        inbox: The coordinator's messages, which tell the generation and any rollback.
+        routes: The ways to the other hosts.
     """
 
-    def __init__(self, link: Link, host: int, has_mail: Callable[[], bool]) -> None:
-        self.link, self.host, self._has_mail = link, host, has_mail
-        self._queues: dict[tuple[int, str], deque[Any]] = defaultdict(deque)
-        self._interruption: type[Exception] | None = None
-        self.on_results: Callable[[Message], None] | None = None
+    host: int
+    inbox: Inbox
+    routes: Routes
 
     def post(
         self,
@@ -51,53 +36,18 @@ class Mailbox:
         if hosts := tuple(host for host in to if host != self.host):
             # They are copied, since a later pass may reuse a CPU device's buffer.
             copies = [np.array(array) for array in arrays]
-            self.link.send(Post(self.host, hosts, topic, copies, text))
+            generation = self.inbox.generation
+            self.routes.post(Post(self.host, hosts, topic, copies, text, generation))
 
-    def collect(self) -> None:
-        """Sorts in the messages that have come, without waiting for more."""
-        while self._has_mail():
-            self.wait()
+    def poll(self, sender: int, topic: str) -> Post | None:
+        """Returns a sender's oldest unread post about a topic, if one has come."""
+        return self.routes.take(sender, self.inbox.generation, topic)
 
-    def has(self, sender: int, topic: str) -> bool:
-        """Returns whether a sender's message about a topic has been sorted in."""
-        return bool(self._queues[sender, topic])
-
-    def take(self, sender: int, topic: str) -> Any:
-        """Waits for the oldest unread message of a sender about a topic."""
-        while not self.has(sender, topic):
-            self.wait()
-        return self._queues[sender, topic].popleft()
-
-    def wait(self) -> None:
-        """Blocks until one more message has come, of any kind."""
-        # Code that handles the error may try to tell its peers, and must not wait.
-        self.check_interruption()
-        try:
-            message = to_typed(self.link.receive(), TO_MEMBER)
-            if isinstance(message, rounds.Rollback):
-                raise RollbackError
-        except (RollbackError, ConnectionError) as error:
-            self._interruption = type(error)
-            raise
-        if isinstance(message, Post):
-            self._queues[message.sender, message.topic].append(message)
-        elif isinstance(message, rounds.Results) and self.on_results:
-            self.on_results(message)
-        else:
-            self._queues[COORDINATOR, message.kind].append(message)
-
-    def check_interruption(self) -> None:
-        """Raises again if a rollback, or the coordinator's end, has been met."""
-        if self._interruption is not None:
-            raise self._interruption
-
-    def communicate(
-        self, is_last: bool, contributions: Sequence[Contribution]
-    ) -> Sequence[Array]:
-        """Performs collectives with the same stage of the other replicas."""
-        self.link.send(rounds.encode_contributions(contributions, 0, is_last))
-        results: rounds.Results = self.take(COORDINATOR, rounds.Results.kind)
-        return results.arrays
+    def take(self, sender: int, topic: str) -> Post:
+        """Waits for a sender's oldest unread post about a topic."""
+        while (post := self.poll(sender, topic)) is None:
+            self.routes.wait()
+        return post
 
 
 class PostedValues:

@@ -5,11 +5,15 @@ All hosts write one checkpoint together. `StagePlace` says what each holds of it
 
 import dataclasses
 import warnings
+from collections.abc import Iterator, Sequence
 
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox, PostedValues
 from diamond.runtime.checkpoints.layout import BLOCKS_KEY
@@ -26,8 +30,8 @@ _RESTART_WARNING = (
 )
 
 
-class StageCheckpoints:
-    """One host's access to the checkpoints, from one start of training to a rollback.
+class SharedStageDuties(StageDuties):
+    """The `StageDuties` of hosts that all have the data and one run directory.
 
     Attributes:
         peers: All hosts.
@@ -35,7 +39,7 @@ class StageCheckpoints:
 
     def __init__(self, job: StageJob, program: StageProgram, mailbox: Mailbox) -> None:
         hosted, own = job.hosted, program.island.program
-        self._job, self._mailbox = job, mailbox
+        super().__init__(job, program, mailbox)
         cut = [len(part.blocks) for part in job.parts]
         self._position = own, *divmod(mailbox.host, hosted.axis.size), cut
         self._place = StagePlace(*self._position)
@@ -50,9 +54,10 @@ class StageCheckpoints:
             find_per_replica_names(self._place.abstract, own.plan.axes[0].name),
         )
 
-    def restore(self, step: int) -> State:
+    def restore(self, instruction: Instruction) -> State:
         """Returns the stage's state at a saved step, or the initial one for step 0."""
         place, checkpoints = self._place, self._checkpoints
+        step = instruction.step
         # Shapes alone do not tell which arrays start with an infinity, as those of some
         # optimizers do. So the initial state is made even if a saved one replaces it.
         self._store.allow_non_finite_of(state := place.init())
@@ -69,7 +74,19 @@ class StageCheckpoints:
             warnings.warn(_RESTART_WARNING.format(how=how), stacklevel=1)
         return place.from_saved(restore(start, checkpoints, place, is_recut=is_recut))
 
-    def save(self, state: State, instruction: Instruction) -> None:
+    def report(
+        self, state: State, instruction: Instruction, mean: Sequence[Array]
+    ) -> Iterator[Message]:
+        """Saves and evaluates with all other hosts. The first reports the save."""
+        if instruction.saves:
+            self._save(state, instruction)
+            if self.mailbox.host == 0:
+                yield Saved(instruction.step)
+        yield from self.evaluate(state, instruction)
+        if instruction.ends_run:  # The first host to report the end will end the run.
+            self.peers.all_gather(None)
+
+    def _save(self, state: State, instruction: Instruction) -> None:
         """Writes the checkpoint with all other hosts, unless it was just restored.
 
         Raises:
@@ -83,10 +100,10 @@ class StageCheckpoints:
                 if not recall_start(self._store, instruction.step).changes:
                     self._store.write_inputs()
             else:
-                meta = self._job.make_meta(instruction.step, instruction.left_out)
+                meta = self.job.make_meta(instruction.step, instruction.left_out)
                 self._store.save(self._place.to_saved(state), **meta)
                 self._store.wait()
         except Failure:
             # The store takes any interruption of its peers for a failure to write.
-            self._mailbox.check_interruption()
+            self.mailbox.inbox.check_interruption()
             raise

@@ -6,14 +6,14 @@ added in the same order, so the result does not.
 
 Beside activations and their gradients, a step sends two things:
 
-- Under `clip`, each stage tells the others its share of the squared norm. The first
-  stage finishes last and has all shares by then, so it starts the next step at once.
+- Under `clip` or `skip_spikes`, each stage tells the others its share of the squared
+  norm. The first stage finishes last and has all shares by then, so it starts the next
+  step at once.
 - A trained parameter that several stages read, such as a tied embedding, is updated by
   the first of them. The others send it their gradients, and get the new value back.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -21,22 +21,23 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.islands.island import PendingStep, StartedUpdate
 from diamond.compiler.islands.provisional import ProvisionalStates
 from diamond.compiler.islands.split_jaxpr import StartedCall
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.islands.stages.passes import Sums
-from diamond.compiler.islands.stages.program import StageProgram, finish_call
+from diamond.compiler.islands.stages.program import finish_call
 from diamond.compiler.step.state import State, StateArrays
+from diamond.compiler.step.task import SQUARED_NORM, Metrics
 from diamond.runtime.actors.job import read_loss
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.rounds import protocol as rounds
-from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.actors.stages.mailbox import Mailbox
+from diamond.runtime.actors.rounds.inbox import Inbox
+from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.actors.transports.threads import MemberThread
 from diamond.runtime.data import Batch
+from diamond.runtime.training.profiler import Profiler
 
 ACTIVATIONS, GRADIENTS, NORM = "activations", "gradients", "norm"
 SHARED_GRADIENT, SHARED_PARAMETER = "shared gradient", "shared parameter"
@@ -53,53 +54,48 @@ class _ExchangeInFlight:
     """
 
     def __init__(
-        self, call: StartedCall, mailbox: Mailbox, step: int, last_free_step: int
+        self, call: StartedCall, inbox: Inbox, step: int, last_free_step: int
     ) -> None:
         self.step, self.last_free_step = step, last_free_step
-        self._call, self._mailbox, self._result = call, mailbox, Future[StateArrays]()
+        self._call, self._inbox, self._result = call, inbox, Future[StateArrays]()
         self._thread = MemberThread(self._run)
-        mailbox.on_results = self._resume
+        inbox.handlers[rounds.Results.kind] = self._resume
         self._resume(None)
 
     def finish(self) -> StateArrays:
         """Waits for the last results, and returns the arrays after the sending step."""
         while not self._result.done():
-            self._mailbox.wait()
-        self._mailbox.on_results = None
+            self._inbox.wait()
+        del self._inbox.handlers[rounds.Results.kind]
         return self._result.result()
 
     def cancel(self) -> None:
         """Ends the thread, if it still waits."""
+        self._inbox.handlers.pop(rounds.Results.kind, None)
         self._thread.disconnect()
 
     def _resume(self, results: Message | None) -> None:
         for message in self._thread.take_turn(results):
-            self._mailbox.link.send(message)
+            self._inbox.link.send(message)
 
     def _run(self, link: Link) -> None:
-        def communicate(
-            is_last: bool, batch: Sequence[Contribution]
-        ) -> Sequence[Array]:
-            link.send(rounds.encode_contributions(batch, 0, is_last))
-            return link.receive().arrays
-
+        own = Inbox(link, lambda: False)
+        own.instruction = self._inbox.instruction
         try:
-            self._result.set_result(self._call.finish(communicate)[0])
+            self._result.set_result(self._call.finish(own.communicate)[0])
         except Exception as error:
             self._result.set_exception(error)
 
 
 class StageStepper:
-    """Takes the steps of one stage, from one start of training until a rollback.
+    """The `Stepper` of one stage. It has no state until it has restored one."""
 
-    Attributes:
-        state: The stage's state. Call `settle` before saving or evaluating it.
-    """
+    state: State
+    is_current = False
 
-    def __init__(
-        self, job: StageJob, program: StageProgram, mailbox: Mailbox, state: State
-    ) -> None:
-        self._program, self._mailbox, self.state = program, mailbox, state
+    def __init__(self, duties: StageDuties) -> None:
+        job, program, mailbox = duties.job, duties.program, duties.mailbox
+        self.duties, self._program, self._mailbox = duties, program, mailbox
         self._train = job.session.scheme.train
         self._replica, stage = divmod(mailbox.host, len(job.parts))
         first = mailbox.host - stage
@@ -115,21 +111,31 @@ class StageStepper:
         self._provisional = ProvisionalStates(program.island)
         self._exchange: _ExchangeInFlight | None = None
 
-    def take_step(self, batch: Batch, after_forward: Callable[[], None]) -> None:
-        """Trains on the replica's shard of a batch. The last stage reports the loss.
+    def restore(self, instruction: rounds.Instruction) -> None:
+        """Loads the stage's state."""
+        self.state = self.duties.restore(instruction)
 
-        `after_forward` is called once the last microbatch has gone forward. The first
-        stage sends no gradients, so its link is then idle for the rest of the step.
+    def train(self, instruction: rounds.Instruction, profiler: Profiler) -> None:
+        """Takes the first step of an instruction, and reports it."""
+        with profiler.record_step(self.state):
+            report = self._take_step(self.duties.read_batch(instruction))
+        self._mailbox.inbox.link.send(report)
+        profiler.finish_if_due(self.state)
+
+    def _take_step(self, batch: Batch) -> rounds.Done:
+        """Trains on the replica's shard of a batch, and returns the stage's report.
 
         Raises:
             NonFiniteError: At the last stage, if the loss is NaN or infinite.
         """
-        program, communicate = self._program, self._mailbox.communicate
+        program, communicate = self._program, self._mailbox.inbox.communicate
         step, rank = int(self.state.step), self._replica
         self.state, batches = program.begin_step(self.state, batch, rank, communicate)
-        sums = self._run_passes(batches, after_forward)
+        sums = self._run_passes(batches)
+        losses = []
         if program.part.is_last:
-            self._mailbox.link.send(rounds.Done([read_loss({"loss": sums.loss}, step)]))
+            losses.append(read_loss({"loss": sums.loss}, step))
+            self._mailbox.inbox.link.send(rounds.Passed())
         self._gather_shared_gradients(sums.gradients)
         if self._exchange is not None and step >= self._exchange.last_free_step:
             self.settle()
@@ -137,7 +143,9 @@ class StageStepper:
             self.state, sums, rank, communicate
         )
         del sums
-        self._update(gradients, self._sum_over_stages(square))
+        norms = self._update(gradients, self._sum_over_stages(square))
+        metrics = rounds.read_norms([{SQUARED_NORM: square} | norms])
+        return rounds.Done(losses, metrics=metrics)
 
     def settle(self) -> None:
         """Waits for any exchange in flight, and fills its result into the state."""
@@ -149,12 +157,13 @@ class StageStepper:
 
     def close(self) -> None:
         """Gives up any exchange in flight, and frees the state's memory."""
+        vars(self).pop("state", None)
+        self.is_current = False
         if self._exchange is not None:
             self._exchange.cancel()
-        self._exchange = self._mailbox.on_results = None
-        del self.state
+        self._exchange = None
 
-    def _run_passes(self, batches: Any, after_forward: Callable[[], None]) -> Sums:
+    def _run_passes(self, batches: Any) -> Sums:
         """Takes all microbatches forward and backward through this stage."""
         program, mail, part = self._program, self._mailbox, self._program.part
         before, after = mail.host - 1, mail.host + 1
@@ -162,34 +171,36 @@ class StageStepper:
         under_way: deque[Any] = deque()  # inputs that wait for their backward pass
         num_begun = num_done = 0
         was_forward = False
+        forward = backward = None  # the next posts for a pass, once they have come
         while num_done < self._num_microbatches:
-            mail.collect()
-            can_answer = bool(under_way) and (
-                part.is_last or mail.has(after, GRADIENTS)
-            )
-            can_begin = num_begun < self._num_microbatches and (
-                part.is_first or mail.has(before, ACTIVATIONS)
-            )
+            mail.inbox.collect()
+            is_left = num_begun < self._num_microbatches
+            if is_left:
+                forward = forward or mail.poll(before, ACTIVATIONS)
+            backward = backward or mail.poll(after, GRADIENTS)
+            can_answer = under_way and (part.is_last or backward)
+            can_begin = is_left and (part.is_first or forward)
             # If both are possible, they alternate. That loads the link evenly, and
             # keeps as many microbatches under way as the round trip has called for.
             if can_begin and not (can_answer and was_forward):
-                inputs = [] if part.is_first else self._take(before, ACTIVATIONS)
+                inputs, forward = [*forward.arrays] if forward else [], None
                 if not part.is_last:
                     sent = program.forward(model, batches, np.int32(num_begun), inputs)
                     mail.post([after], ACTIVATIONS, sent)
                 under_way.append(inputs)
                 num_begun, was_forward = num_begun + 1, True
                 if num_begun == self._num_microbatches:
-                    after_forward()
+                    # The first stage sends no gradients, so its link is now idle.
+                    self.duties.read_ahead()
             elif can_answer:
-                answer = [] if part.is_last else self._take(after, GRADIENTS)
+                answer, backward = [*backward.arrays] if backward else [], None
                 where = model, batches, np.int32(num_done), under_way.popleft()
                 sums, sent = program.backward(sums, *where, answer)
                 jax.block_until_ready(sums.loss)  # The next choice needs the real time.
                 mail.post([] if part.is_first else [before], GRADIENTS, sent)
                 num_done, was_forward = num_done + 1, False
             else:
-                mail.wait()
+                mail.routes.wait()
         result: Sums = sums
         return result
 
@@ -222,9 +233,9 @@ class StageStepper:
         return state._replace(params=jax.tree.unflatten(treedef, leaves))
 
     def _sum_over_stages(self, square: jax.Array) -> Array:
-        """Returns the squared norm of the whole gradient, if `clip` needs it."""
+        """Returns the squared norm of the whole gradient, if the update needs it."""
         own = np.asarray(square)
-        if self._train.clip is None:
+        if not self.duties.job.hosted.shares_norm:
             return own
         self._mailbox.post(self._hosts, NORM, [own])
         # All stages add the shares in one order, and so clip by the same bits.
@@ -234,8 +245,11 @@ class StageStepper:
         ]
         return np.asarray(sum(shares[1:], shares[0]))
 
-    def _update(self, gradients: list[Any], square: Array) -> None:
-        """Applies the gradients, and leaves a delayed exchange in flight."""
+    def _update(self, gradients: list[Any], square: Array) -> Metrics:
+        """Applies the gradients, and returns the metrics of their norm.
+
+        A delayed exchange is left in flight.
+        """
         state, rank, step = self.state, self._replica, int(self.state.step)
         call = self._program.start_update(state, gradients, square, rank)
         states, provisional, num_free = self._provisional, None, 0
@@ -245,16 +259,18 @@ class StageStepper:
             num_free = states.count_free_steps(step, self._train.steps)
         if provisional is not None and num_free:
             self._exchange = _ExchangeInFlight(
-                call, self._mailbox, step, step + num_free
+                call, self._mailbox.inbox, step, step + num_free
             )
             self.state = states.detach(
                 self._share_parameters(provisional), state.average
             )
-            return
-        arrays, _ = finish_call(call, self._mailbox.communicate)
+            return dict(call.outputs[1])
+        arrays: StateArrays
+        arrays, norms = finish_call(call, self._mailbox.inbox.communicate)
         state = State(np.asarray(step + 1, np.int32), *arrays, state.average)
         state = self._share_parameters(state)
         if (averager := self._program.island.program.executables.average) is not None:
             average = averager.update(state.average, state.params, step + 1)
             state = state._replace(average=average)
         self.state = state
+        return dict(norms)

@@ -73,6 +73,7 @@ _STAGE_WARNING = (
     "--dry-run", is_flag=True, help="Show the scheme and what it would send, and exit."
 )
 @options.heartbeat
+@options.profile
 @plugins
 @options.output_format
 def join(
@@ -87,6 +88,7 @@ def join(
     agreed_by: str | None,
     dry_run: bool,
     heartbeat_timeout: int,
+    profile: bool,
     output_format: str,
 ) -> None:
     """Train as one site of a `diamondc serve` run, on the data in this directory.
@@ -199,6 +201,7 @@ def join(
         descriptions=descriptions,
         data_root=data_root,
         branch_from=branch_from,
+        profiles=profile,
     )
     claim_gpu_memory()
     progress = open_progress(sys.stderr)

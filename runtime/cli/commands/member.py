@@ -39,6 +39,7 @@ from diamond.runtime.system.plugin_errors import as_plugin_failure
 )
 @click.option("--patience", type=float, help="Time limit per round, in seconds.")
 @click.option("--stage", "is_stage", is_flag=True, help="Be one stage of a pipeline.")
+@options.profile
 def member(
     file: str,
     out: Path,
@@ -46,6 +47,7 @@ def member(
     parent_pid: int,
     patience: float | None,
     is_stage: bool,
+    profile: bool,
 ) -> int:
     """Train one replica or stage, synchronizing through the coordinator."""
     die_with_parent(parent_pid)
@@ -65,7 +67,13 @@ def member(
             scheme, _ = load_text(scheme_text, f"{out}/scheme")
             # The scheme arrives as text. `file` only anchors its relative data paths.
             run_member(
-                scheme, Path(file).parent, out, link, patience, is_stage=is_stage
+                scheme,
+                Path(file).parent,
+                out,
+                link,
+                patience,
+                is_stage=is_stage,
+                profiles=profile,
             )
         except ConnectionError:
             return PeerLostError.exit_code  # The coordinator ended the run or died.

@@ -30,19 +30,20 @@ class CheckpointTimer:
 
     def restart(self, step: int, now: float) -> None:
         """Counts from a step at which training starts or resumes."""
-        self._step, self._is_due = step, False
+        self._step = step  # the highest so far
+        self._due_step: int | None = None
         self._saved_step, self._due_at = step, now + SAVE_SECONDS
 
     def is_due(self, step: int, now: float) -> bool:
         """Returns whether the sites save at `step`, and if so counts from there."""
         # The time is checked only once for each step, so that all sites save or none
-        # does.
-        if step != self._step and not self._has_interval:
-            is_due = now > self._due_at or step - self._saved_step >= self._max_unsaved
-            if is_due:
+        # does, even if a slow pipeline gets to that step after others have passed it.
+        if step > self._step and not self._has_interval:
+            self._step = step
+            if now > self._due_at or step - self._saved_step >= self._max_unsaved:
                 self.restart(step, now)
-            self._step, self._is_due = step, is_due
-        return self._is_due
+                self._due_step = step
+        return step == self._due_step
 
     def note_pause(self, seconds: float, now: float) -> None:
         """Puts off the next checkpoint, after one has held up training until now."""

@@ -82,7 +82,7 @@ class Reception:
         num_to_start: int,
         note: Callable[[str], None],
     ) -> None:
-        self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
+        self.record, self.run_dir, self._plugins = record, run_dir, dict(plugins)
         self.num_to_start = num_to_start
         self.spool = Spool(run_dir)
         self._scheme, self.note = scheme, note
@@ -160,7 +160,7 @@ class Reception:
 
     def save_record(self) -> None:
         """Saves `record`, or raises `SetupError`."""
-        self.record.write(self._run_dir)
+        self.record.write(self.run_dir)
 
     def send(self, guest: Guest, message: Message) -> None:
         """Queues a message for a site.

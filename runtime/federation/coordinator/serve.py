@@ -30,6 +30,7 @@ from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.coordinator.changes import RestartError
 from diamond.runtime.federation.coordinator.growth import plan_served_start
+from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.roster import Roster
 from diamond.runtime.federation.coordinator.serving import (
@@ -230,8 +231,8 @@ def _serve(
         # The final model takes its frozen weights from files that may have been
         # overwritten during the run.
         BaseCopy(scheme, options.root, run, base, progress.note).check()
-        handover = serving.open_handover(study, reception, run)
-        handover.run(lambda: bool(signals), options.patience)
+        handover = Handover(study, reception, lambda: bool(signals), options.patience)
+        serving.hand_over(study, handover, run)
         if not record.has_model:
             raise explain_missing_model(record.result, signals)
         reception.spool.clear()
@@ -336,9 +337,7 @@ def _train(
 ) -> dict[str, Any]:
     """Leads the rounds to the end of the run, and returns its result as JSON."""
     scheme, record = study.session.scheme, reception.record
-    transport = serving.open_transport(
-        study, reception, min_sites, options.patience, run.path
-    )
+    transport = serving.open_transport(study, reception, min_sites, options.patience)
     saved_steps = [step for step, _ in record.saved]
 
     def should_stop() -> bool:

@@ -5,11 +5,13 @@ The sites of a run are either replicas of the whole model, or the stages of a pi
 transport and its handover from the result, and treats both kinds of run alike.
 """
 
-import itertools
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic
 
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import is_masked
@@ -23,17 +25,19 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.growth import add_sites
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.replica_model import hand_over_replica
+from diamond.runtime.federation.coordinator.replicas import ReplicaTransport
 from diamond.runtime.federation.coordinator.transport import SiteTransport
 from diamond.runtime.federation.masks.transport import MaskedTransport
 from diamond.runtime.federation.protocol import SUMMARY
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.stages.handover import StageHandover
+from diamond.runtime.federation.stages.model import hand_over_stages
 from diamond.runtime.federation.stages.reception import StageReception
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.stages.transport import StageTransport
 from diamond.runtime.federation.study import (
-    BaseStudy,
     Study,
+    StudyT,
     check_site_scheme,
     find_served_pipeline,
     plan_study,
@@ -41,8 +45,6 @@ from diamond.runtime.federation.study import (
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.saving.run_store import WAY_OUT
-
-StudyT = TypeVar("StudyT", bound=BaseStudy)
 
 
 def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any]":
@@ -73,6 +75,8 @@ class Serving(ABC, Generic[StudyT]):
         hosted: The pipeline whose stages the sites are, if they are stages.
         recorded_hosts: The value of `Record.hosts`.
         reception_class: Receives the sites up to the point where they are ready.
+        open_transport: Returns what carries the messages of training between the sites.
+        hand_over: Obtains the final model, once training has ended.
     """
 
     scheme: Scheme
@@ -80,6 +84,8 @@ class Serving(ABC, Generic[StudyT]):
     hosted: HostedPipeline | None = None
     recorded_hosts: int | None = None
     reception_class: type[Reception] = Reception
+    open_transport: Callable[[StudyT, Reception, int, float], SiteTransport[Any, Any]]
+    hand_over: Callable[[StudyT, Handover, RunDirectory], None]
 
     @abstractmethod
     def describe_roles(self) -> str | None:
@@ -109,29 +115,14 @@ class Serving(ABC, Generic[StudyT]):
     def review(self, study: StudyT, note: LogFn) -> None:
         """Tells the user what there is to know of a study before it is trained."""
 
-    @abstractmethod
-    def open_transport(
-        self,
-        study: StudyT,
-        reception: Reception,
-        min_sites: int,
-        patience: float,
-        folder: Path,
-    ) -> SiteTransport | StageTransport:
-        """Returns what carries the messages of training between the sites."""
-
-    @abstractmethod
-    def open_handover(
-        self, study: StudyT, reception: Reception, run: RunDirectory
-    ) -> Handover | StageHandover:
-        """Returns what obtains the final model, once training has ended."""
-
 
 class ReplicaServing(Serving[Study]):
     """Serves sites that each train the whole model, and meet in rounds."""
 
     def __init__(self, scheme: Scheme) -> None:
         self.scheme, self.num_sites = scheme, scheme.mesh[0].size
+        self.open_transport = MaskedTransport if is_masked(scheme) else ReplicaTransport
+        self.hand_over = hand_over_replica
 
     def describe_roles(self) -> str | None:
         """Says how to get a site for each stage, if the scheme would allow that."""
@@ -191,26 +182,6 @@ class ReplicaServing(Serving[Study]):
         """Makes the checks that precede any run."""
         preflight(study.session, note, study.num_sites)
 
-    def open_transport(
-        self,
-        study: Study,
-        reception: Reception,
-        min_sites: int,
-        patience: float,
-        folder: Path,
-    ) -> SiteTransport:
-        """Returns the transport of rounds, with masks if the scheme has them."""
-        if min_sites < study.num_sites:
-            _trace_loss_of_one(study)
-        make_transport = MaskedTransport if is_masked(self.scheme) else SiteTransport
-        return make_transport(study, reception, min_sites, patience, folder)
-
-    def open_handover(
-        self, study: Study, reception: Reception, run: RunDirectory
-    ) -> Handover:
-        """Returns the handover by which every site ends with the model."""
-        return Handover(study, reception, run)
-
 
 class StageServing(Serving[StageStudy]):
     """Serves sites that each train one stage of a pipeline."""
@@ -220,6 +191,7 @@ class StageServing(Serving[StageStudy]):
     def __init__(self, hosted: HostedPipeline) -> None:
         self.hosted: HostedPipeline = hosted
         self.scheme, self.num_sites = hosted.scheme, hosted.num_hosts
+        self.open_transport, self.hand_over = StageTransport, hand_over_stages
         self.recorded_hosts = hosted.num_hosts if len(hosted.axes) > 1 else None
 
     def describe_roles(self) -> str | None:
@@ -232,7 +204,7 @@ class StageServing(Serving[StageStudy]):
     def choose_min_sites(self, wanted: int | None) -> int:
         """Returns the number of all sites, since no step can do without a stage."""
         if (wanted or self.num_sites) < self.num_sites:
-            raise SetupError("a pipeline needs all its stages: omit --min-sites")
+            check_option_support([Option.MIN_SITES], "served_stages", SetupError)
         return self.num_sites
 
     def adopt(self, record: Record, run_dir: Path) -> None:
@@ -256,23 +228,6 @@ class StageServing(Serving[StageStudy]):
         for line in describe_stages(study.job):
             note(line)
 
-    def open_transport(
-        self,
-        study: StageStudy,
-        reception: Reception,
-        min_sites: int,
-        patience: float,
-        folder: Path,
-    ) -> StageTransport:
-        """Returns the transport that relays the messages between stages."""
-        return StageTransport(study, reception, patience)
-
-    def open_handover(
-        self, study: StageStudy, reception: Reception, run: RunDirectory
-    ) -> StageHandover:
-        """Returns the handover that collects the model from its stages."""
-        return StageHandover(study, reception)
-
 
 def _find_inner_pipeline(scheme: Scheme) -> HostedPipeline | None:
     """Returns the pipeline that lies just inside an outermost axis of replicas."""
@@ -285,16 +240,3 @@ def _refuse_other_roles(run_dir: Path) -> SetupError:
         f"the sites of {run_dir} have had other roles, under another mesh or --hosts; "
         f"{WAY_OUT}"
     )
-
-
-def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
-    """Traces the exchanges of a group that lacks one site.
-
-    Tracing yields the shapes of the messages, and takes time. The shapes can depend on
-    the number of sites, so losing a site calls for new traces. These are made in
-    advance, while the sites compile, so that the others need not wait for them when a
-    site drops out.
-    """
-    steps = filter(study.has_exchange, range(study.num_steps))
-    for step in itertools.islice(steps, num_exchanges):
-        study.island.trace_collectives(step, study.island.full_group[1:])

@@ -16,8 +16,7 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Measured
 from diamond.runtime.actors.rounds.protocol import Done, Instruct, Instruction
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.coordinator.guest import Guest
-from diamond.runtime.federation.coordinator.transport import SiteTransport, _Member
+from diamond.runtime.federation.coordinator.replicas import Replica, ReplicaTransport
 from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, decode_numbers
@@ -57,13 +56,16 @@ def _move_to_array(plain: Expected, field: str, size: int) -> Expected:
     """Returns the masked form of the expected message `plain`.
 
     That form lacks `field`, whose `size` numbers travel masked as the first array.
+    It has no `metrics` either, since a gradient's norm would tell of one site's data.
     """
-    fields = {name: x for name, x in plain.fields.items() if name != field}
+    fields = {
+        name: x for name, x in plain.fields.items() if name not in (field, "metrics")
+    }
     return Expected(plain.kind, fields, [("int32", (size, NUM_LIMBS)), *plain.layouts])
 
 
-class MaskedTransport(SiteTransport):
-    """A `SiteTransport` for a run with masked sums.
+class MaskedTransport(ReplicaTransport):
+    """A `ReplicaTransport` for a run with masked sums.
 
     Each site resumes from its own checkpoint, since passing one site's state to another
     would show it unmasked to the coordinator.
@@ -125,7 +127,7 @@ class MaskedTransport(SiteTransport):
         """Returns False, since no round takes place without every site."""
         return False
 
-    def _instruct(self, member: int, site: _Member, message: Instruct) -> Instruct:
+    def _instruct(self, member: int, site: Replica, message: Instruct) -> Instruct:
         """Adds all sites' keys to the instruction that starts or resumes a run."""
         message = super()._instruct(member, site, message)
         if not site.instruction.restores:
@@ -133,14 +135,17 @@ class MaskedTransport(SiteTransport):
         offers = {m.guest.site: m.guest.offer for m in self._members.values()}
         return replace(message, keys=[offers[rank] for rank in sorted(offers)])
 
-    def _translate(self, member: int, guest: Guest, message: Message) -> None:
+    def _translate(
+        self, member: int, site: Replica, message: Message
+    ) -> Message | None:
         if isinstance(message, MaskedSums):
-            self._members[member].evaluates_at = None
+            site.evaluates_at = None
             self._add_report(member, message)
         elif isinstance(message, MaskedDone):
             self._add_done(member, message)
         else:
-            super()._translate(member, guest, message)
+            return super()._translate(member, site, message)
+        return None
 
     def _add_done(self, member: int, message: MaskedDone) -> None:
         """Passes the end of a site's round on, with the mean loss of all sites."""
@@ -175,9 +180,9 @@ class MaskedTransport(SiteTransport):
             return
         self._deliveries.append((member, Measured(step, metrics.overall, [])))
 
-    def _deliver_end(self, member: int) -> None:
+    def _follow_up(self, member: int) -> None:
         count = len(self._deliveries)
-        super()._deliver_end(member)
+        super()._follow_up(member)
         if self._reports and len(self._deliveries) > count:
             warning = as_warning(
                 "a site was lost in the last evaluation, whose masks do not "

@@ -10,13 +10,10 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
+from diamond.compiler.step.task import SQUARED_NORM
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.runtime.federation import model_transfer
-from diamond.runtime.federation.disclosure import (
-    AnyPreview,
-    describe_model,
-    describe_study,
-)
+from diamond.runtime.federation import disclosure, model_transfer
+from diamond.runtime.federation.disclosure import describe_model, describe_study
 from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.site import consent
@@ -38,6 +35,7 @@ class ConsentDialog:
         text: The text of the offered scheme.
         listing: The files of the offered model, if the scheme imports one.
         hosts: The offer's number of sites, if they are the stages of replicas.
+        norms: Those of `list_sent_norms` that the user has agreed to.
     """
 
     def __init__(
@@ -52,6 +50,7 @@ class ConsentDialog:
         self.text, self._run = "", ""
         self.listing: Listing = {}
         self.hosts: int | None = None
+        self.norms: dict[str, str] = {}
         self._may_fetch = False
 
     @property
@@ -91,7 +90,7 @@ class ConsentDialog:
     def agree_to_study(
         self,
         scheme: Scheme,
-        preview: AnyPreview,
+        preview: disclosure.AnyPreview,
         scan: Any,
         policies: Collection[Policy],
     ) -> None:
@@ -102,6 +101,11 @@ class ConsentDialog:
         names = consent.list_names(scan, preprocessing)
         run, digest = self._run, self.digest
         earlier = self._audit.find_consent(run)
+        self.norms = disclosure.list_sent_norms(scheme, policies)
+        # A site that has joined this run without sending its norm goes on without it,
+        # since the run should not stop and ask for the sake of its log.
+        if earlier and self.norms.get(SQUARED_NORM, "") not in earlier.get("text", ""):
+            text = text.replace(f"\n  {self.norms.pop(SQUARED_NORM)}", "")
         news = consent.describe_news(text, names, earlier) if earlier else ""
         covers = earlier.get("scheme") == digest and not news
         if consent.covers_lower_rate(text, names, earlier):

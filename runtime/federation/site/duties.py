@@ -17,6 +17,7 @@ from diamond.compiler.step.task import make_zeros
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
+from diamond.runtime.actors.rounds.duties import ReplicaDuties
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.state_transfer import import_replica, replace_arrays
 from diamond.runtime.checkpoints import leaves
@@ -24,9 +25,8 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.federation.expectations import shorten_saved
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.protocol import MetricSums, SiteReady, require
+from diamond.runtime.federation.protocol import MetricSums, require
 from diamond.runtime.federation.site.catch_up import IdleState
 from diamond.runtime.federation.study import Study
 from diamond.runtime.privacy.metrics import add_noise, measure_units
@@ -44,8 +44,8 @@ from diamond.runtime.training.metrics import Metrics, format_metrics
 MAX_CUT_SHARE = 0.05
 
 
-class SiteDuties:
-    """Reads, saves and evaluates for one site, as the protocol `Duties` requires.
+class SiteDuties(ReplicaDuties):
+    """Reads, saves and evaluates for one site.
 
     Args:
         study: The planned run.
@@ -75,8 +75,9 @@ class SiteDuties:
         batches: Dataset,
         keep_metrics: Callable[[int, Metrics], None] | None = None,
     ) -> None:
+        super().__init__(study.island.program)
         self._study, self._site, self._models = study, site, models
-        self._program, self._progress = study.island.program, progress
+        self._progress = progress
         self._batches, self._keep_metrics = batches, keep_metrics
         shapes = self._program.executables.batch
         # Under privacy, drawing a real batch would count against the privacy budget, so
@@ -92,11 +93,6 @@ class SiteDuties:
         if study.binned:
             examples, rows = self._read_held_out()
             study.binned.mark_targets(examples["y"][rows])
-
-    def announce(self) -> SiteReady:
-        """Returns the message that says what the site would train, and from where."""
-        study, saved = self._study, shorten_saved(self._models.list_histories())
-        return SiteReady(saved, study.digest, study.start_sketch, held=[])
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads this site's rows of a batch."""

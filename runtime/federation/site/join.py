@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.roles import warm_up_island
 from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.homes import open_root
 from diamond.runtime.assembly.methods import open_batches
@@ -50,10 +51,11 @@ from diamond.runtime.federation.site import farewell
 from diamond.runtime.federation.site.audit import copy_consents
 from diamond.runtime.federation.site.catch_up import CatchUpLink
 from diamond.runtime.federation.site.duties import SiteDuties
-from diamond.runtime.federation.site.guard import FinishedError, GuardedLink
+from diamond.runtime.federation.site.guard import FinishedError
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.progress import ProgressLink
+from diamond.runtime.federation.site.replica_guard import ReplicaGuard
 from diamond.runtime.federation.site.setup import Preview, SiteSetup
 from diamond.runtime.federation.site.state import JoinOptions, SiteState
 from diamond.runtime.federation.stages.site import StageSite
@@ -288,6 +290,7 @@ class ReplicaSite:
         self.study = study
         statistics = describe_statistics(scheme, study.session.data, has_digests=False)
         disclosures = list_disclosures(study, statistics, policies.values())
+        disclosures += state.dialog.norms.values()
         self._models = ModelStore(study, state.run, note, disclosures)
         state.prepare_checkpoints(self._models.discard)
         start = self._models.recover(has_changed)
@@ -329,14 +332,15 @@ class ReplicaSite:
         if is_masked(study.session.scheme):
             pieces = MaskedLink(pieces, self._masks, study, self._models)
         laps = CatchUpLink(pieces, self._duties.idle, study.num_steps)
-        guard = GuardedLink(laps, study, site, policies)
+        saved, norms = self._models.list_histories, state.dialog.norms
+        guard = ReplicaGuard(laps, study, site, saved, policies, norms)
         self._duties.get_history = lambda: guard.history
-        watched = ProgressLink(guard, study, state.log, state.progress, state.run.path)
-        member = RoundMember(self._duties, study.island, watched, study.session)
+        stepper = partial(ReplicaStepper, self._duties, study.island, study.session)
+        member = RoundMember(stepper, study.session.scheme.train, state.profiler)
         try:
             with leaving.defer_signals(study.session.scheme):
                 with explain_out_of_memory(lambda: study.session.plan):
-                    member.run()
+                    member.run(ProgressLink(guard, study, state))
                 finish = link.receive()
         except FinishedError as finished:
             [finish] = finished.args

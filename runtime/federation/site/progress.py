@@ -7,34 +7,29 @@ have the loss of every step, which the `GuardedLink` then reduces to one mean.
 """
 
 import time
-from pathlib import Path
 from statistics import fmean
 
 from diamond.runtime.actors.journal import choose_log_interval
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import Measured, Ready
-from diamond.runtime.actors.rounds.protocol import Done, Rollback, Train
+from diamond.runtime.actors.rounds.protocol import Done, Passed, Rollback, Train
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.storage.sites import write_presence
-from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLog
+from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED
 
 
 class ProgressLink:
     """A `Link` that reports each round to the display and to the metrics log."""
 
-    def __init__(
-        self,
-        link: Link,
-        study: BaseStudy,
-        log: MetricsLog,
-        progress: Progress,
-        run_dir: Path,
-    ) -> None:
-        self._link, self._study, self._log, self._progress = link, study, log, progress
-        self._run_dir = run_dir
+    def __init__(self, link: Link, study: BaseStudy, state: SiteState) -> None:
+        self._link, self._study = link, study
+        self._log, self._progress = state.log, state.progress
+        self._run_dir = state.run.path
         self._step: int | None = None
+        # A last stage may get its next instruction before it reports this step.
+        self._passed: int | None = None
         self._losses: list[float] = []
         self._window_start = time.monotonic()
 
@@ -48,13 +43,16 @@ class ProgressLink:
             self._progress.note("ready; waiting for the next round")
         elif isinstance(message, Measured) and message.step == 0:
             self._window_start = time.monotonic()  # Training begins only now.
-        elif isinstance(message, Done) and self._step is not None:
-            self._report(self._step, message.losses)
+        elif isinstance(message, Passed):
+            self._passed = self._step
+        elif isinstance(message, Done) and message.losses and self._step is not None:
+            start = self._step if self._passed is None else self._passed
+            self._report(start, message.losses)
             # Only a model that learns by sums reports whether it has converged. Each of
-            # its rounds is one step, so after this round `self._step + 1` steps are
+            # its rounds is one step, so after this round `start + 1` steps are
             # done.
             if message.converged is not None:
-                self._report_pass(self._step + 1, message.converged)
+                self._report_pass(start + 1, message.converged)
 
     def _report_pass(self, step: int, is_done: bool) -> None:
         """Logs that a model has converged, or notes that it has run out of steps."""

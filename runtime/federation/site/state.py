@@ -32,6 +32,7 @@ from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.profiler import Profiler
 from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start
 
@@ -55,6 +56,7 @@ class JoinOptions:
             one.
         data_root: A directory or a bucket's folder that takes the place of `root`.
         branch_from: The site's checkpoint of another run, from which this one starts.
+        profiles: Whether to write JAX's trace of a few steps to the run directory.
     """
 
     root: Path
@@ -68,6 +70,7 @@ class JoinOptions:
     descriptions: Descriptions | None = None
     data_root: str | None = None
     branch_from: Path | None = None
+    profiles: bool = False
 
 
 class SiteState:
@@ -81,6 +84,7 @@ class SiteState:
         base: The digests of the coordinator's pretrained model, if it has one.
         num_restarts: How often the coordinator has started the run anew.
         log: The site's metrics, once `open_log` has been called.
+        profiler: Traces a few steps from then on, if the user has asked for that.
     """
 
     log: MetricsLog
@@ -217,6 +221,9 @@ class SiteState:
         log = MetricsLog(self.run.metrics, start.step or 0)
         self.log = self.stack.enter_context(log)
         start.log_changes(log)
+        traces = self.run.profile if self.options.profiles else None
+        self.profiler = Profiler(traces, num_steps, self.progress.note)
+        self.stack.callback(self.profiler.close)
 
     def log_evaluations(self, result: dict[str, Any]) -> None:
         """Adds the evaluations of the whole run to the site's own log.

@@ -18,7 +18,7 @@ from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 # These limits bound the memory that site 0 can make the others use. They apply to a
-# batch, and to the held-out examples.
+# batch, to the batches of a round, and to the held-out examples.
 MAX_BYTES, MAX_EXAMPLES = 2**30, 2**22
 
 

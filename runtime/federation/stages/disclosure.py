@@ -17,7 +17,7 @@ _TOPICS = {
     EXAMPLES: "the tokens of the held-out examples, or whatever else they consist of",
     step.ACTIVATIONS: "the activations of this stage's last block",
     step.GRADIENTS: "the gradients of the activations that it has received",
-    step.NORM: "the norm of its gradient, for `clip`",
+    step.NORM: "the norm of its gradient, for `{}`",
     step.SHARED_GRADIENT: "the gradients of the parameters that it shares",
     step.SHARED_PARAMETER: "the parameters that it shares",
     evaluation.HELD_OUT: "the activations of the held-out examples, without a codec",
@@ -82,6 +82,7 @@ def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
 def _count_posts(study: StageStudy, posts: Posts, site: int) -> Counter[str]:
     """Returns the bytes that a site sends, by their content and their recipients."""
     sizes, data = Counter[str](), study.session.data
+    train = study.session.scheme.train
     for (sender, to, topic), forms in posts.items():
         if sender != site or topic not in _TOPICS:  # A receipt has no content.
             continue
@@ -89,7 +90,8 @@ def _count_posts(study: StageStudy, posts: Posts, site: int) -> Counter[str]:
         if topic in (BATCH, EXAMPLES):
             batch = study.job.read_shard(0) if topic == BATCH else data.held_out()
             size = sum(x.nbytes for x in pack_batch(batch, study.shard_shapes))
-        sizes[f"{_TOPICS[topic]}, to {_name_sites(to)}"] = size
+        what = _TOPICS[topic].format("clip" if train.clip else "skip_spikes")
+        sizes[f"{what}, to {_name_sites(to)}"] = size
     return sizes
 
 

@@ -1,18 +1,21 @@
 """Gives the training loop of a stage its batches and its checkpoints, at a site.
 
-Site 0 reads the batches and posts them to the other sites. It posts each one during the
-step before, once that step's activations have left and its link is idle. The held-out
-examples travel in the same way before the first evaluation, and the sites keep them.
+Site 0 reads the batches and posts them to the other sites. It does so ahead of need,
+once a step's activations have left and its link is idle. The held-out examples travel
+in the same way before the first evaluation, and the sites keep them.
 
 With R replicas, a batch has R shards, and shard r of batch t has the id R t + r. Site 0
 posts each replica its own shard, and only the first replica the held-out examples.
 """
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 
 from diamond.compiler.step.state import State
+from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch
@@ -20,12 +23,12 @@ from diamond.runtime.data.compact import pack_batch, unpack_batch
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.model_store import SiteStore
-from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES
+from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES, BatchForecast
 from diamond.runtime.federation.stages.study import StageStudy
 
 
-class SiteStageDuties:
-    """Reads and saves for one site, as the protocol `StageDuties` requires.
+class SiteStageDuties(StageDuties):
+    """Reads and saves for one site.
 
     Args:
         study: The planned run.
@@ -43,53 +46,60 @@ class SiteStageDuties:
         progress: Progress,
         mailbox: Mailbox,
     ) -> None:
+        program = study.get_program(mailbox.host % study.num_stages)
+        super().__init__(study.job, program, mailbox)
         self._study, self._store, self._get_history = study, store, get_history
-        self._progress, self._mailbox, self._site = progress, mailbox, mailbox.host
+        self._progress, self._site = progress, mailbox.host
         self._data, self._shapes = study.session.data, study.shard_shapes
         self._step = self._saved_step = 0
-        self._foreseen: int | None = None  # the batch that site 0 sends ahead of need
-        self._ahead: Batch = {}  # that batch, at site 0
+        self._forecast = BatchForecast(study.num_replicas)
+        self._unsent: list[int] = []  # the ids of the shards that site 0 has to post
+        self._ahead = deque[Batch]()  # its own shards of the batches that it has posted
         self._held_out: Batch | None = None
 
-    def restore(self, step: int) -> State:
+    def restore(self, instruction: Instruction) -> State:
         """Loads the site's own checkpoint, or the initial state for step 0."""
-        self._saved_step = step
+        step = self._saved_step = instruction.step
         if step > 0:
             self._progress.note(f"resuming from step {step:,}")
         return self._store.restore(step)
 
-    def save(self, state: State, instruction: Instruction) -> None:
-        """Saves the stage on the site's own disk, and reports that."""
+    def report(
+        self, state: State, instruction: Instruction, mean: Sequence[Array]
+    ) -> Iterator[Message]:
+        """Saves the stage on the site's own disk, and evaluates with the others."""
         store = self._store
-        if not (instruction.restores and instruction.step):
+        if instruction.saves and not instruction.restores:
             # Later checkpoints are from before a rollback. If they stayed, they would
             # count as the newest, and the only one that all sites have could be lost.
             store.checkpoints.discard_after(self._saved_step)
             store.checkpoints.best_step = instruction.best_step
             store.save(state, self._get_history())
-        self._saved_step = instruction.step
-        self._mailbox.link.send(Saved(instruction.step))
+            self._saved_step = instruction.step
+        if instruction.saves:
+            yield Saved(instruction.step)
+        yield from self.evaluate(state, instruction)
 
     def read_batch(self, instruction: Instruction) -> Batch:
         """Returns a step's batch, which site 0 has normally posted already."""
-        self._step, [index] = instruction.step, instruction.shard_ids
+        self._step, ids = instruction.step, instruction.shard_ids
         self._progress.advance(self._step)
-        foreseen, self._foreseen = self._foreseen, index + self._study.num_replicas
-        if self._site == 0:
-            is_sent = index == foreseen
-            return self._ahead if is_sent else self._post_shards(index)
-        if foreseen not in (None, index):  # The batch that was sent ahead is skipped.
-            self._mailbox.take(0, BATCH)
-        return unpack_batch(self._mailbox.take(0, BATCH).arrays, self._shapes)
+        num_skipped, self._unsent = self._forecast.advance(ids)
+        if self._step + len(ids) == self._study.num_steps:  # No round follows.
+            del self._unsent[-1:]
+        if self._site > 0:
+            *_, post = (self.mailbox.take(0, BATCH) for _ in range(num_skipped + 1))
+            return unpack_batch(post.arrays, self._shapes)
+        if ids[0] in self._unsent:
+            self._ahead = deque([self._post_shards(self._unsent.pop(0))])
+        return self._ahead.popleft()
 
     def read_ahead(self) -> None:
-        """At site 0, posts the examples that the next instruction will call for."""
-        if self._site > 0 or self._foreseen is None:
-            return
-        if self._study.is_evaluated(self._step + 1):
-            self.read_held_out()
-        if self._step + 1 < self._study.num_steps:
-            self._ahead = self._post_shards(self._foreseen)
+        """At site 0, posts the examples that later instructions will call for."""
+        if self._site == 0:
+            if self._study.is_evaluated(self._step + 1):
+                self.read_held_out()
+            self._ahead.extend(map(self._post_shards, self._unsent))
 
     def read_held_out(self) -> Batch:
         """Returns the held-out examples, which site 0 posts at the first call."""
@@ -100,13 +110,10 @@ class SiteStageDuties:
         if self._held_out is None and self._site == 0:
             self._held_out = self._post(0, EXAMPLES, self._data.held_out())
         elif self._held_out is None:
-            arrays = self._mailbox.take(0, EXAMPLES).arrays
+            arrays = self.mailbox.take(0, EXAMPLES).arrays
             shapes = make_batch_shapes(self._shapes, count)
             self._held_out = unpack_batch(arrays, shapes)
         return self._held_out
-
-    def finish(self) -> None:
-        """Does nothing, since the coordinator waits until all sites have ended."""
 
     def _post_shards(self, first: int) -> Batch:
         """Sends each replica its shard of a batch, and returns the `first` shard."""
@@ -120,5 +127,5 @@ class SiteStageDuties:
         """Sends examples to the stages of a replica, and returns them."""
         size = self._study.num_stages
         sites = range(replica * size, (replica + 1) * size)
-        self._mailbox.post(sites, topic, pack_batch(batch, self._shapes))
+        self.mailbox.post(sites, topic, pack_batch(batch, self._shapes))
         return batch

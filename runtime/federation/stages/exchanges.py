@@ -14,11 +14,7 @@ from typing import Any
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.actors.messages import Layouts
-from diamond.runtime.actors.rounds.protocol import (
-    Contribute,
-    Instruction,
-    encode_contributions,
-)
+from diamond.runtime.actors.rounds.protocol import Contribute, encode_contributions
 from diamond.runtime.federation.study import count_bytes
 
 
@@ -73,10 +69,9 @@ class ExchangeAllowance:
         self._exchanges, self._left = exchanges, deque[Contribute]()
         self._unanswered: Contribute | None = None
 
-    def grant(self, instruction: Instruction) -> None:
-        """Adds the contributions of the step that an instruction orders."""
-        if not instruction.ends_run:
-            self._left.extend(self._exchanges.list_contributions(instruction.step))
+    def grant(self, step: int) -> None:
+        """Adds the contributions of a zero-based step."""
+        self._left.extend(self._exchanges.list_contributions(step))
 
     def spend(self, header: Mapping[str, Any], layouts: Layouts) -> None:
         """Ticks off a contribution, or raises `ValueError` like `Allowance.spend`."""
@@ -84,6 +79,7 @@ class ExchangeAllowance:
         if self._unanswered or not self._left:
             raise ValueError("sent an update that no step calls for")
         planned = self._unanswered = self._left.popleft()
+        header = {**header, "attempt": planned.attempt}  # A pacer does not read it.
         # As JSON, the tuples of the plan equal the lists in which they arrive.
         sent, due = (json.dumps(x, sort_keys=True) for x in (header, planned.header))
         if sent != due or layouts != planned.layouts:

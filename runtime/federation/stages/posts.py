@@ -4,7 +4,8 @@ A stage sends its posts in no fixed order, since that depends on when others arr
 each instruction of the coordinator calls for a fixed sequence of posts on each *route*,
 which is a sender, its recipients and a topic. An `Allowance` holds what the
 instructions so far have called for and has not been sent yet. The next instruction is
-accepted only after a step's forward passes, so that is at most the posts of two steps.
+accepted only after a step's forward passes, so that is at most the posts of two steps,
+and the batches of a round.
 """
 
 import threading
@@ -20,12 +21,13 @@ from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.runtime.actors.messages import DTYPES, Layouts, is_count
-from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.actors.rounds.protocol import Instruct
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.data.compact import list_packed_layouts
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.federation.stages.exchanges import ExchangeAllowance
 
 BATCH, EXAMPLES = "batch", "held-out examples"
 
@@ -71,7 +73,7 @@ class Timetable(NamedTuple):
     Attributes:
         start: Once after each start of training, site 0 sends the held-out examples to
             the other stages of the first replica, which alone evaluates.
-        step: These are sent in each step, and include the next step's batch.
+        step: These are sent in each step, and include one batch for each replica.
         evaluation: These are sent in each evaluation.
     """
 
@@ -104,7 +106,7 @@ def plan_posts(job: StageJob, get_program: Callable[[int], StageProgram]) -> Tim
     for site in sites[1:]:
         posts[Route(site - 1, (site,), step.ACTIVATIONS)] = [_to_form(forward)] * count
         posts[Route(site, (site - 1,), step.GRADIENTS)] = [_to_form(backward)] * count
-    if job.session.scheme.train.clip is not None:
+    if job.hosted.shares_norm:
         # A squared norm has the shape of the loss, and the type of the gradients.
         norm = _to_form(jax.eval_shape(passes.make_sums).loss)._replace(may_narrow=True)
         for site in sites:
@@ -186,30 +188,65 @@ def _to_packed_form(shapes: BatchShapes) -> Form:
     return Form(list_packed_layouts(shapes), may_narrow=True)
 
 
+class BatchForecast:
+    """Tracks the batch shards that site 0 sends to one replica ahead of need.
+
+    Those are the rest of the round, so that no replica waits for the steps of site 0,
+    and the shard that should begin the next round.
+
+    Example:
+        >>> forecast = BatchForecast(num_replicas=2)
+        >>> forecast.advance((0, 2)), forecast.advance((2,)), forecast.advance((8,))
+        ((0, [0, 2, 4]), (0, []), (1, [8, 10]))
+    """
+
+    def __init__(self, num_replicas: int) -> None:
+        self._stride = num_replicas
+        self._sent: list[int] = []
+
+    def advance(self, shard_ids: Sequence[int]) -> tuple[int, list[int]]:
+        """Returns how many sent shards an instruction skips, and the ids now due."""
+        wanted = [*shard_ids, shard_ids[-1] + self._stride]
+        sent, self._sent = self._sent, wanted[1:]
+        is_right = sent == wanted[: len(sent)]
+        return (0, wanted[len(sent) :]) if is_right else (len(sent), wanted)
+
+
 class Allowance:
     """The posts that one site may still send and get, in one start of training.
 
     At the coordinator, a connection's thread spends what the main thread grants, so a
     lock guards both.
+
+    Attributes:
+        updates: The same for what the site contributes to exchanges.
     """
 
-    def __init__(self, timetable: Timetable, site: int, num_replicas: int) -> None:
-        self._timetable, self._site, self._num_replicas = timetable, site, num_replicas
+    def __init__(
+        self,
+        timetable: Timetable,
+        site: int,
+        num_replicas: int,
+        updates: ExchangeAllowance,
+    ) -> None:
+        self._timetable, self._site, self.updates = timetable, site, updates
         self._left: dict[Route, deque[Form]] = defaultdict(deque)
-        self._foreseen: int | None = None  # the batch that site 0 sends ahead of need
+        self._batches = BatchForecast(num_replicas)
+        self._generation = 0
         self._lock = threading.Lock()
 
-    def grant(self, instruction: Instruction, *, only_sent: bool = False) -> None:
+    def grant(self, message: Instruct, *, only_sent: bool = False) -> None:
         """Adds the site's posts under an instruction, or only those that it sends."""
-        timetable = self._timetable
-        due = [timetable.start] * instruction.restores
-        due += [timetable.evaluation] * instruction.evaluates
-        if not instruction.ends_run:
-            due.append(timetable.step)
-            # The batch has not been sent ahead at a start, or after a skipped batch.
-            if instruction.shard_ids[0] != self._foreseen:
-                due.append({r: x for r, x in due[-1].items() if r.topic == BATCH})
-            self._foreseen = instruction.shard_ids[0] + self._num_replicas
+        timetable, given = self._timetable, message.instruction
+        self._generation = message.generation or 0
+        due = [timetable.start] * given.restores
+        due += [timetable.evaluation] * given.evaluates
+        if not given.ends_run:
+            self.updates.grant(given.step)
+            count = {BATCH: len(self._batches.advance(given.shard_ids)[1])}
+            due.append(
+                {r: x * count.get(r.topic, 1) for r, x in timetable.step.items()}
+            )
         with self._lock:
             for route, forms in (pair for posts in due for pair in posts.items()):
                 is_received = self._site in route.to and not only_sent
@@ -224,7 +261,8 @@ class Allowance:
         """
         sender, to, topic = map(header.get, Route._fields)
         is_list = isinstance(to, list | tuple) and all(map(is_count, to))
-        if not (len(header) == 4 and is_count(sender) and is_list):
+        is_current = header.get("generation") == self._generation
+        if not (len(header) == 5 and is_current and is_count(sender) and is_list):
             raise ValueError("sent `post` with other fields than the plan has")
         with self._lock:
             left = self._left.get(Route(header["sender"], (*header["to"],), str(topic)))

@@ -7,8 +7,7 @@ has the description of site 0 and None for each other site.
 from typing import Any
 
 from diamond.runtime.actors.messages import Message
-from diamond.runtime.actors.rounds.protocol import Contribute
-from diamond.runtime.actors.stages.protocol import Post
+from diamond.runtime.actors.rounds.protocol import Contribute, Post
 from diamond.runtime.federation.coordinator import changes
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions

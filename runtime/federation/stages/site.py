@@ -1,6 +1,6 @@
 """Takes part in a served pipeline as one stage, from consent to the final model.
 
-The site's training loop is that of `actors/stages/member.py`. It talks to the
+The site's training loop is that of `actors/rounds/member.py`. It talks to the
 coordinator through these links, wrappers that each do one job and pass a message on:
 
     ProgressLink -> StageGuard -> MeteredLink
@@ -16,7 +16,7 @@ from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
-from diamond.runtime.actors.stages.member import run_stage, warm_up_stage
+from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.old_formats import Rules
@@ -99,7 +99,8 @@ class StageSite:
         self.study, self._site, self._stage = study, site, site % study.num_stages
         self._program = study.get_program(self._stage)
         self._own = self._program.island.program
-        about = {STAGE: self._stage, DISCLOSURES: list_stage_disclosures(study, site)}
+        sent = [*list_stage_disclosures(study, site), *state.dialog.norms.values()]
+        about = {STAGE: self._stage, DISCLOSURES: sent}
         store = dataclasses.replace(
             study.job.store,
             meta=study.meta | about,
@@ -121,17 +122,17 @@ class StageSite:
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""
         study, site, progress = self.study, self._site, self._progress
-        guard = StageGuard(link, study, site, self._store.list_histories)
-        log, run_dir = self._state.log, self._state.run.path
-        watched = ProgressLink(guard, study, log, progress, run_dir)
+        saved, norms = self._store.list_histories, self._state.dialog.norms
+        guard = StageGuard(link, study, site, saved, norms=norms)
+        watched = ProgressLink(guard, study, self._state)
         duties = partial(
             SiteStageDuties, study, self._store, lambda: guard.history, progress
         )
-        arguments = study.job, self._program, site, watched, link.has_message, duties
+        member = make_stage_member(study.job, site, duties, self._state.profiler)
         try:
             with explain_out_of_memory(lambda: self._own.plan):
                 while True:
-                    run_stage(*arguments)
+                    member.run(watched, link.has_message)
                     # This site has ended. But if another is lost before it has too, all
                     # return to their last checkpoint.
                     while not isinstance(watched.receive(), Rollback):

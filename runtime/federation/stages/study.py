@@ -22,6 +22,7 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.runtime.actors.rounds.protocol import RoundConfig
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.preflight import list_evaluated, preflight
 from diamond.runtime.assembly.session import open_joined_session
@@ -30,13 +31,12 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import DataError, wrap_value_errors
 from diamond.runtime.federation.stages import batches
-from diamond.runtime.federation.stages.exchanges import StageExchanges
-from diamond.runtime.federation.stages.posts import Timetable, plan_posts
-from diamond.runtime.federation.study import (
-    BaseStudy,
-    count_bytes,
-    sketch_arrays,
+from diamond.runtime.federation.stages.exchanges import (
+    ExchangeAllowance,
+    StageExchanges,
 )
+from diamond.runtime.federation.stages.posts import Allowance, Timetable, plan_posts
+from diamond.runtime.federation.study import BaseStudy, count_bytes, sketch_arrays
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.schedule import crosses_multiple
 
@@ -106,8 +106,6 @@ class StageStudy(BaseStudy):
     Attributes:
         job: The model without its pipeline, and where it is cut.
         description: The result of `describe_data`.
-        num_stages: The stages of one replica. Site i holds stage `i % num_stages`.
-        num_replicas: The number of whole pipelines.
         shard_shapes: The shapes of one replica's share of a batch.
         get_program: Returns the program of a stage, which is compiled on first use.
         get_exchanges: Returns what a stage exchanges with its replicas.
@@ -140,7 +138,22 @@ class StageStudy(BaseStudy):
         with wrap_value_errors():
             self.timetable: Timetable = plan_posts(job, get_program)
 
-    def is_evaluated(self, step: int) -> bool:
+    def make_round_config(self, min_sites: int) -> RoundConfig:
+        """Returns the settings of a pipeline, which needs all its sites."""
+        return self.job.make_round_config(min_sites)
+
+    def ends_round(self, step: int) -> bool:
+        """Also ends a round whose batches would take too much of a site's memory."""
+        size = count_bytes([(x.dtype, x.shape) for x in self.shard_shapes.values()])
+        max_length = max(batches.MAX_BYTES // size, 1)
+        return self.job.ends_round(step) or (step + 1) % max_length == 0
+
+    def make_allowance(self, site: int) -> Allowance:
+        """Returns what a site may send and get before its first instruction."""
+        updates = ExchangeAllowance(self.get_exchanges(site % self.num_stages))
+        return Allowance(self.timetable, site, self.num_replicas, updates)
+
+    def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the scheme calls for an evaluation after `step` steps."""
         if step == 0:
             return self.job.shows_start

@@ -4,6 +4,8 @@ import heapq
 import itertools
 import random
 from collections import Counter
+from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -16,11 +18,14 @@ from diamond.runtime.actors.ledger import ShardLedger
 from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.protocol import (
+    AskForHost,
     Done,
+    Post,
     RoundConfig,
     ShareState,
     encode_contributions,
 )
+from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.schedule import make_schedule
 
@@ -29,12 +34,16 @@ STEPS = 40
 
 
 class Simulated:
-    """A member, whose state is how often each lot has gone into it."""
+    """A host, whose state is how often each lot has gone into it.
+
+    Stage s counts s + 1 for a lot, so that arrays of different stages cannot be mixed
+    up.
+    """
 
     def __init__(self) -> None:
         self.agreed = np.zeros(4 * STEPS, int)
         self.own = np.zeros(4 * STEPS, int)  # since the last meeting
-        self.instruction = None
+        self.instruction = self.generation = None
 
 
 class Simulation:
@@ -44,13 +53,15 @@ class Simulation:
         self.latency, self.arrivals = latency, Counter()
         self.random = random.Random(seed)
         self.events = []
-        self.coordinator = RoundCoordinator(
+        controller = RunController(make_schedule(Train(steps=STEPS)))
+        timing = lambda step: step % LEG == LEG - 1, lambda: (0, 0)
+        self.coordinator = Teams(
             config,
-            RunController(make_schedule(Train(steps=STEPS))),
-            lambda step: step % LEG == LEG - 1,
-            lambda: (0, 0),
+            partial(RoundCoordinator, config, controller, *timing),
             lambda event, **fields: self.events.append({"event": event, **fields}),
         )
+        self.size, self.hosts, self.num_posts = config.num_stages, {}, 0
+        self.states = {}  # with which the stages of a team have begun a round
         self.paces, self.deaths = dict(paces), list(deaths)
         self.queue, self.order_of_entry = [], itertools.count()
         self.members, self.now, self.numbers = {}, 0.0, itertools.count()
@@ -63,7 +74,11 @@ class Simulation:
     def start(self):
         number = next(self.numbers)
         self.members[number] = Simulated()
-        self.later(1.0, lambda: self.sit(number))
+        first = AskForHost() if self.size > 1 else Ready()
+        self.later(1.0, lambda: self.say(number, first))
+
+    def get_weight(self, number):
+        return 1 + self.hosts.get(number, 0) % self.size
 
     def sit(self, number):
         if number in self.members:
@@ -89,6 +104,14 @@ class Simulation:
         kind = message.kind
         if kind == "rollback":
             self.sit(number)
+        elif kind == "assign":
+            self.hosts[number] = message.host
+            self.sit(number)
+        elif kind == "post":
+            # It is from a life of its sender that began together with this one.
+            assert message.generation == member.generation
+            assert message.text == member.life
+            self.num_posts += 1
         elif kind == "state":
             member.agreed, member.own = message.arrays[0], np.zeros(4 * STEPS, int)
             self.train(number)
@@ -98,11 +121,13 @@ class Simulation:
             self.finish(number)
         elif kind == "regroup":
             shard_ids = member.instruction.shard_ids
-            member.instruction = message.instruction
+            member.instruction = replace(message.instruction, shard_ids=shard_ids)
             assert member.instruction.rank in member.instruction.group
-            object.__setattr__(member.instruction, "shard_ids", shard_ids)
             self.meet(number)
         else:
+            if member.instruction is None:
+                member.life = str(message.instruction.attempt)
+            member.generation = message.generation
             self.go(number, message.instruction, *message.arrays)
 
     def go(self, number, instruction, mean=0):
@@ -110,7 +135,9 @@ class Simulation:
         if instruction.ends_run:
             met = [event for event in self.events if event["event"] == "met"]
             num = len(met[-1]["places"]) - len(met[-1]["late"]) if met else 0
-            self.result = member.agreed + np.rint(mean * num)
+            self.result = (member.agreed + np.rint(mean * num)) / self.get_weight(
+                number
+            )
             return
         assert instruction.rank in instruction.group
         if instruction.sends_state:
@@ -120,7 +147,16 @@ class Simulation:
             self.train(number)
 
     def train(self, number):
-        instruction = self.members[number].instruction
+        member, weight = self.members[number], self.get_weight(number)
+        instruction, state = member.instruction, member.agreed / weight
+        # Every earlier round is in all stages of this team, or in none.
+        key = instruction.attempt, instruction.rank
+        assert (self.states.setdefault(key, state) == state).all()
+        if weight < self.size:
+            # The post may be under way for longer than any other message.
+            host, about = self.hosts[number], (member.life, member.generation)
+            post = Post(host, (host + 1,), "activations", (), *about)
+            self.later(self.random.uniform(0, 20), lambda: self.say(number, post))
         seconds = self.paces.get(instruction.rank, 1.0) * self.random.uniform(0.9, 1.1)
 
         def end():
@@ -128,7 +164,7 @@ class Simulation:
                 number in self.members
                 and self.members[number].instruction is instruction
             ):
-                self.members[number].own[list(instruction.shard_ids)] += 1
+                self.members[number].own[list(instruction.shard_ids)] += weight
                 meets = (
                     instruction.shard_ids
                     and (instruction.clock + len(instruction.shard_ids)) % LEG == 0
@@ -152,7 +188,7 @@ class Simulation:
 
     def run(self, num_members):
         """Returns how often each lot is in the last state, and the meetings."""
-        for _ in range(num_members):
+        for _ in range(num_members * self.size):
             self.start()
         for seconds, rank in self.deaths:
             self.later(seconds, lambda rank=rank: self.kill(rank))
@@ -173,7 +209,10 @@ class Simulation:
 
     def kill(self, rank):
         """Kills who has a place, and starts another one."""
-        for number, member in list(self.members.items()):
+        members = list(self.members.items())
+        if self.size > 1:
+            self.random.shuffle(members)
+        for number, member in members:
             if member.instruction is not None and member.instruction.rank == rank:
                 del self.members[number]
                 self.reply(self.coordinator.remove_member(number, self.now))
@@ -212,6 +251,7 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     quorum=st.sampled_from([None, 2, 3]),
     spares=st.integers(0, 2),
     min_members=st.integers(1, 3),
+    size=st.sampled_from([1, 1, 2, 3]),
 )
 @example(
     seed=0,
@@ -220,6 +260,7 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     quorum=2,
     spares=0,
     min_members=1,
+    size=1,
 )
 @example(  # A member is lost with steps of a round that had ended without an exchange.
     seed=0,
@@ -228,17 +269,24 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     quorum=None,
     spares=0,
     min_members=1,
+    size=1,
 )
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=400, deadline=None)
 def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
-    seed, deaths, paces, quorum, spares, min_members
+    seed, deaths, paces, quorum, spares, min_members, size
 ) -> None:
-    config = RoundConfig(4, min_members, quorum=quorum, grace_seconds=1.0)
+    config = RoundConfig(
+        4, min_members, quorum=quorum, grace_seconds=1.0, num_stages=size
+    )
     simulation = Simulation(config, seed, paces, deaths, latency=seed % 3 + 0.001)
     shard_ids, met = simulation.run(4 + spares)
     assert shard_ids.max() == 1
-    # What does not fill a last step of all, or is with those that were late, is left.
-    assert shard_ids.sum() >= 4 * STEPS - 3 - (3 * LEG if quorum else 0)
+    if size == 1:
+        # What does not fill a last step of all, or is with late members, is left.
+        assert shard_ids.sum() >= 4 * STEPS - 3 - (3 * LEG if quorum else 0)
+    else:  # The shards of an absent team are skipped.
+        assert set(shard_ids) <= {0, 1} and simulation.num_posts
+        assert shard_ids.all() or deaths or quorum
     assert len(met) >= STEPS // LEG
     exchanges = [e for e in simulation.events if e["event"] == "exchanged"]
     assert min(len(event["places"]) for event in exchanges) >= config.min_group_size

@@ -3,14 +3,25 @@
 import weakref
 from unittest.mock import MagicMock
 
+import pytest
+
 import diamond
-from diamond.runtime.actors.rounds import member
+from diamond.runtime.actors.rounds import replica
+from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.protocol import Rollback
 
 
-def test_a_member_is_freed_without_a_collection(monkeypatch):
-    monkeypatch.setattr(member, "MeshEngine", MagicMock())
-    session = MagicMock(scheme=diamond.Scheme("tiny"), passes=None)
-    made = member.RoundMember(MagicMock(), MagicMock(), MagicMock(), session)
-    reference = weakref.ref(made)
-    del made
-    assert reference() is None
+def test_a_state_is_freed_without_a_collection(monkeypatch):
+    def open_stepper(inbox):
+        assert not any(reference() for reference in references)
+        made = replica.ReplicaStepper(MagicMock(), MagicMock(), session, inbox)
+        references.append(weakref.ref(made))
+        return made
+
+    for name in ("MeshEngine", "RunAhead", "jax"):
+        monkeypatch.setattr(replica, name, MagicMock())
+    session, references = MagicMock(scheme=diamond.Scheme("tiny"), passes=None), []
+    link = MagicMock(**{"receive.side_effect": [Rollback(), ConnectionError]})
+    with pytest.raises(ConnectionError):
+        RoundMember(open_stepper, session.scheme.train).run(link)
+    assert [reference() for reference in references] == [None, None]

@@ -11,7 +11,9 @@ import pytest
 from diamond.compiler.islands.island import Island
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
+from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.rounds.stragglers import StragglerPolicy
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.federation.site import join
@@ -38,9 +40,9 @@ STREAMING_OWN = (*OWN, "optimizer/", "params/", "/sent/")
 def call_before(monkeypatch, cls, name, before):
     method = getattr(cls, name)
 
-    def call(*arguments):
-        before(*arguments)
-        return method(*arguments)
+    def call(*arguments, **options):
+        before(*arguments, **options)
+        return method(*arguments, **options)
 
     monkeypatch.setattr(cls, name, call)
 
@@ -65,8 +67,9 @@ class Absence:
 
         spy = partial(call_before, monkeypatch)
 
-        def keep_state(member, given):
-            arrays = leaves.to_arrays(member.get_current_state())
+        def keep_state(member, given, profiler):
+            assert member.is_current
+            arrays = leaves.to_arrays(member.state)
             self.states[given.step][given.rank] = {
                 name: np.array(array) for name, array in arrays.items()
             }
@@ -74,16 +77,16 @@ class Absence:
                 may_return.set()
                 study.coordinator.wait_for(f"site {self.site} is ready", 2)
 
-        def leave(member, *_):
-            given = member._instruction
+        def leave(inbox, *_, meanwhile):
+            given = inbox.instruction
             if (given.rank, given.step) == (self.site, 6) and not has_left:
                 has_left.append(True)
-                member._ahead.work()  # as it does while it waits for the mean
+                meanwhile()  # as it does while it waits for the mean
                 raise ConnectionError("cut") if cut else kill()
 
-        spy(RoundMember, "_train_round", keep_state)
-        spy(RoundMember, "_communicate", leave)
-        spy(RoundMember, "run", lambda _: has_left and may_return.wait(PATIENCE))
+        spy(ReplicaStepper, "train", keep_state)
+        spy(Inbox, "communicate", leave)
+        spy(RoundMember, "run", lambda *_: has_left and may_return.wait(PATIENCE))
         spy(join.MeteredLink, "send", lambda _, message: self.sent.append(message.kind))
 
     def assert_common_state(self, own):
@@ -193,7 +196,7 @@ def test_a_site_that_a_quorum_left_behind_gets_the_model(
     study = Consortium(tmp_path, text, monkeypatch)
     is_held, may_go_on, has_arrived = (threading.Event() for _ in range(3))
 
-    def hold(_, given):
+    def hold(_, given, profiler):
         if (given.rank, given.step) == (2, 6):
             is_held.set()
             assert may_go_on.wait(PATIENCE)
@@ -207,7 +210,7 @@ def test_a_site_that_a_quorum_left_behind_gets_the_model(
         return 0.0 if is_held.is_set() and not may_go_on.is_set() else PATIENCE
 
     spy = partial(call_before, monkeypatch)
-    spy(RoundMember, "_train_round", hold)
+    spy(ReplicaStepper, "train", hold)
     spy(
         StragglerPolicy,
         "record_arrival",

@@ -26,12 +26,12 @@ from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
-from diamond.runtime.federation.disclosure import describe_study
-from diamond.runtime.federation.expectations import Expectations, Expected
+from diamond.runtime.federation.disclosure import describe_study, list_sent_norms
+from diamond.runtime.federation.expectations import Expectations, Expected, expect_done
 from diamond.runtime.federation.protocol import PolicyError, QuotaError, SendModel
 from diamond.runtime.federation.record import SiteFile, read_site_file
-from diamond.runtime.federation.site.guard import GuardedLink
 from diamond.runtime.federation.site.meter import Meter
+from diamond.runtime.federation.site.replica_guard import ReplicaGuard
 from diamond.runtime.federation.study import check_site_scheme, plan_study
 from tests.helpers.studies import write_scheme
 from tests.helpers.wire import deliver
@@ -57,10 +57,10 @@ def zeros(layouts):
 class MockCoordinator:
     """The link under a site's guard."""
 
-    def __init__(self, study=None):
+    def __init__(self, study=None, norms=()):
         self.queue, self.heard = deque(), []
         policies = [Policy(compression=(Int8(),))]
-        self.guard = GuardedLink(self, study or make_study(), 1, policies)
+        self.guard = ReplicaGuard(self, study or make_study(), 1, list, policies, norms)
         self.guard.send(Ready())
 
     def send(self, message):
@@ -128,7 +128,7 @@ def test_a_site_that_skips_batches_sends_no_update_with_a_nan(monkeypatch):
     update = Contribute(0, True, arrays=[np.full(3, np.nan, np.float32)])
     with pytest.raises(NonFiniteLossError, match="not finite"):
         mock.guard.send(update)
-    assert mock.heard == [Ready()]
+    assert [x.kind for x in mock.heard] == [Ready.kind]
 
 
 def test_a_site_evaluates_no_model_that_the_coordinator_chose():
@@ -264,3 +264,24 @@ def test_a_site_that_cannot_plan_alone_is_told_of_all_kinds():
     text = describe_study(load_text(write_scheme("", train=train))[0], 0, "a:1", None)
     for kind in ("bins of scores", "not finite", "without compression"):
         assert kind in text
+
+
+@pytest.mark.parametrize(
+    ("policies", "sent"), [([], {"squared_grad_norm": 2.0}), ([Policy()], None)]
+)
+def test_only_a_mean_norm_leaves_and_none_under_a_policy(policies, sent):
+    mock = MockCoordinator(norms=list_sent_norms(make_study().session.scheme, policies))
+    mock.tell(FIRST)
+    mock.guard.send(Done([1.0, 1.0], metrics={"squared_grad_norm": [1.0, 3.0]}))
+    assert mock.heard[-1].metrics == sent
+    Expectations(expect_done(True)).check(mock.heard[-1].header, [])
+
+
+@pytest.mark.parametrize(
+    "metrics",
+    [{"squared_grad_norm": -1.0}, {"skipped_steps": np.nan}, {"step": 1.0}, 3],
+)
+def test_a_coordinator_refuses_a_norm_that_cannot_be(metrics):
+    header = {"kind": "done", "loss": 1.0, "metrics": metrics}
+    with pytest.raises(ValueError, match="wrong `metrics`"):
+        Expectations(expect_done(True)).check(header, [])

@@ -13,7 +13,7 @@ from diamond.runtime.federation.expectations import RoundExpectations
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import PolicyError, SiteReady
 from diamond.runtime.federation.site.catch_up import CatchUpLink, IdleState
-from diamond.runtime.federation.site.guard import GuardedLink
+from diamond.runtime.federation.site.replica_guard import ReplicaGuard
 from tests.helpers.wire import deliver
 from tests.runtime.federation.test_guards import FIRST, SECOND, make_study, zeros
 
@@ -89,7 +89,7 @@ def follow(lap=LAP, means=MEANS, given=RETURNING, first=None, num_arrays=None):
     batch = study.session.data.batch_at(0, slice(0, 12))
     idle = IdleState(study, SimpleNamespace(list_histories=list), batch, print)
     link = SimpleNamespace(send=heard.append, receive=lambda: deliver(queue.popleft()))
-    guard = GuardedLink(CatchUpLink(link, idle, study.num_steps), study, 1, [])
+    guard = ReplicaGuard(CatchUpLink(link, idle, study.num_steps), study, 1, list)
     guard.send(READY)
     if first:
         queue.appendleft(Train(first))

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.coordinator.transport import SiteTransport
+from diamond.runtime.federation.coordinator.replicas import ReplicaTransport
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site.duties import SiteDuties
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
@@ -97,14 +97,14 @@ def test_nobody_catches_up_with_steps_that_are_rolled_back(tmp_path, monkeypatch
         model="mlp { width = 256; layers = 1 }",
     )
     study, is_back = Consortium(tmp_path, text, monkeypatch), threading.Event()
-    welcome = SiteTransport._welcome
+    welcome = ReplicaTransport._welcome
 
     def signal_return(self, *arguments):
         if self.is_training:
             is_back.set()
         welcome(self, *arguments)
 
-    monkeypatch.setattr(SiteTransport, "_welcome", signal_return)
+    monkeypatch.setattr(ReplicaTransport, "_welcome", signal_return)
     study.sites[0].at[2] = lambda: is_back.wait(PATIENCE)
     study.train()
     assert is_back.is_set()

@@ -76,9 +76,9 @@ def test_sites_save_often_enough_without_a_checkpoint(tmp_path, monkeypatch):
     saved, revise = set(), transport.SiteTransport._revise
 
     def record(*arguments):
-        if (given := revise(*arguments)).saves:
-            saved.add(given.step)
-        return given
+        if (message := revise(*arguments)).instruction.saves:
+            saved.add(message.instruction.step)
+        return message
 
     monkeypatch.setattr(transport.SiteTransport, "_revise", record)
     monkeypatch.setattr(checkpoint_timer, "SAVE_SECONDS", math.inf)

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from diamond.runtime.actors.rounds import coordinator
-from diamond.runtime.actors.rounds.member import RoundMember
+from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.stream import BEAT, Stream
 from diamond.runtime.federation.site import join
@@ -71,21 +71,21 @@ def test_only_a_cheap_loss_comes_before_the_heartbeat(
     monkeypatch.setattr(studies, "TIMEOUT", HEARTBEAT)
     text = write_scheme(clauses, sites=sites, model=MLP, train="checkpoint = 4")
     study, muted, streams = Consortium(tmp_path, text, monkeypatch), [], {}
-    write_frames, communicate = Stream.write_frames, RoundMember._communicate
+    write_frames, communicate = Stream.write_frames, Inbox.communicate
 
     def connect(identity, connection=join.Connection, **options):
         link = connection(identity, **options)
         streams[identity.site] = link._stream
         return link
 
-    def fall_silent(member, *arguments):
-        given = member._instruction
+    def fall_silent(inbox, *arguments, **options):
+        given = inbox.instruction
         if (given.rank, given.step) == (1, step) and not muted:
             muted.append(streams[1])
-        return communicate(member, *arguments)
+        return communicate(inbox, *arguments, **options)
 
     monkeypatch.setattr(join, "Connection", connect)
-    monkeypatch.setattr(RoundMember, "_communicate", fall_silent)
+    monkeypatch.setattr(Inbox, "communicate", fall_silent)
     monkeypatch.setattr(
         Stream, "write_frames", lambda s: (x for x in write_frames(s) if s not in muted)
     )

@@ -10,6 +10,7 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.serving import ReplicaServing
 from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.protocol import Model
 from diamond.runtime.federation.site.duties import SiteDuties
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.inference.trained_run import read_run
@@ -80,12 +81,13 @@ def test_a_forged_final_model_is_outvoted(tmp_path, monkeypatch):
         forgers.append(self)  # Whoever is asked first.
         return [x + 1000 * (len(forgers) == 1) for x in read(self, step)]
 
-    def save(self, guest, model, text, save=Handover._save_model):
-        forged = json.dumps({**json.loads(text), "classes": ["yes", "no"]}).encode()
-        save(self, guest, model, forged if len(forgers) == 1 else text)
+    def keep(self, guest, model, keep=Handover._keep_inputs):
+        inputs = {**json.loads(model.arrays[-1].tobytes()), "classes": ["yes", "no"]}
+        forged = Model([np.frombuffer(json.dumps(inputs).encode(), np.uint8)])
+        return keep(self, guest, forged if len(forgers) == 1 else model)
 
     monkeypatch.setattr(ModelStore, "read_model", read_forged)
-    monkeypatch.setattr(Handover, "_save_model", save)
+    monkeypatch.setattr(Handover, "_keep_inputs", keep)
     study.assert_equal_to_simulation(study.train())
     assert read_run(study.run_dir).read_preprocessing()["classes"] == ["no", "yes"]
 

@@ -17,6 +17,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.federation.coordinator import checkpoint_timer
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages import site as stage_site
 from diamond.runtime.federation.stages import study as stage_study
@@ -243,6 +244,22 @@ def test_replicas_survive_a_killed_site_and_a_killed_coordinator(tmp_path, monke
     # The ranks along an axis that is named `site` are not the numbers of the sites.
     assert study.coordinator.count("stage 0 of replica 1 was lost") == 1
     assert study.coordinator.count("which has the data") <= 1
+    assert_bits_of_launch(study)
+
+
+@pytest.mark.slow
+def test_a_replica_takes_its_round_while_site_0_stands_still(tmp_path, monkeypatch):
+    more = "replicas over site { consistency = local(every = 5) }"
+    study = open_replicas(tmp_path, monkeypatch, steps=11, more=more)
+    monkeypatch.setattr(checkpoint_timer, "SAVE_SECONDS", 0)
+    monkeypatch.setattr(checkpoint_timer, "TRAINING_PER_SAVE", 1e-9)
+    has_arrived, waits = threading.Event(), []
+    study.sites[0].at[6] = lambda: waits.append(has_arrived.wait(PATIENCE))
+    study.sites[2].at[9] = has_arrived.set
+    study.train(num_hosts=4)
+    assert waits == [True]
+    # Checkpoints by the clock do not wait for the end of a round.
+    assert read_served_run(study).select("saved")[0]["step"] == 1
     assert_bits_of_launch(study)
 
 

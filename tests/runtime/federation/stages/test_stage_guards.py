@@ -4,6 +4,7 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import jax
 import numpy as np
@@ -26,11 +27,13 @@ from diamond.runtime.actors.rounds.protocol import (
     Contribute,
     Done,
     Instruction,
+    Passed,
+    Post,
     Results,
     Rollback,
+    RoundConfig,
     Train,
 )
-from diamond.runtime.actors.stages.protocol import Post
 from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.data import compact
 from diamond.runtime.failures import InvalidSchemeError, SetupError
@@ -45,6 +48,7 @@ from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.guard import StageGuard
 from diamond.runtime.federation.stages.posts import Form, Route, Timetable
 from diamond.runtime.federation.stages.reception import StageReception
+from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import check_site_scheme
 from tests.helpers.stages import write_scheme
 
@@ -73,7 +77,7 @@ def make_tokens(vocabulary, seed=0):
     return {"x": tokens[:, :-1].astype(np.int32), "y": tokens[:, 1:].astype(np.int32)}
 
 
-def make_study(num_replicas=1):
+def make_study(num_replicas=1, every=1):
     """Returns what the guards read of a study of two stages and four steps.
 
     Any replicas exchange `UPDATE` twice in each step.
@@ -85,7 +89,7 @@ def make_study(num_replicas=1):
         island=SimpleNamespace(context=SimpleNamespace(plan=plan)),
         trace_collectives=lambda due: calls,
     )
-    return SimpleNamespace(
+    study = SimpleNamespace(
         session=SimpleNamespace(scheme=SimpleNamespace(train=train), data=None),
         job=SimpleNamespace(read_shard=lambda index: make_tokens(99, index)),
         timetable=Timetable({}, STEP, {}),
@@ -96,10 +100,17 @@ def make_study(num_replicas=1):
         num_sites=2 * num_replicas,
         num_steps=4,
         skips_batches=False,
-        is_evaluated=lambda step: step in (2, 4),
+        is_evaluated=lambda step, ends_run=False: step in (2, 4),
+        find_round_end=lambda step: min(step - step % every + every, 4),
+        get_program=MagicMock(),
+        make_round_config=lambda _: RoundConfig(
+            num_replicas, num_replicas, num_stages=2, is_paced=True
+        ),
         digest="",
         start_sketch=[],
     )
+    study.make_allowance = partial(StageStudy.make_allowance, study)
+    return study
 
 
 @pytest.mark.parametrize(
@@ -148,8 +159,11 @@ def test_a_wrong_description_of_the_data_is_refused(change, reason):
         batches.check_description(sound | change)
 
 
-def test_a_batch_is_sent_a_step_ahead_and_a_skipped_one_is_dropped():
-    queue, study = deque(), make_study()
+@pytest.mark.parametrize(
+    ("every", "num_ahead"), [(1, [0, 1, 1, 1]), (2, [0, 2, 1, 1]), (3, [0, 3, 2, 1])]
+)
+def test_a_rounds_batches_are_sent_ahead_and_a_skipped_one_is_dropped(every, num_ahead):
+    queue, study = deque(), make_study(every=every)
     study.is_evaluated = lambda step: False
 
     def open_duties(site):
@@ -162,12 +176,14 @@ def test_a_batch_is_sent_a_step_ahead_and_a_skipped_one_is_dropped():
         return SiteStageDuties(study, None, str, progress, mailbox)
 
     first, second = open_duties(0), open_duties(1)
-    allowance = posts.Allowance(study.timetable, 0, 1)
-    for step, index in enumerate([0, 1, 4, 5]):
-        instruction = Instruction(step=step, shard_ids=(index,))
-        allowance.grant(instruction)
+    allowance = study.make_allowance(0)
+    for step, index in enumerate(ids := (0, 1, 4, 5)):
+        instruction = Instruction(
+            step=step, shard_ids=ids[step : study.find_round_end(step)]
+        )
+        allowance.grant(Train(instruction))
         num_old = len(queue)
-        assert num_old == (step > 0)
+        assert num_old == num_ahead[step]
         own = first.read_batch(instruction)
         first.read_ahead()
         for post in [*queue][num_old:]:
@@ -179,7 +195,7 @@ def test_a_batch_is_sent_a_step_ahead_and_a_skipped_one_is_dropped():
 
 def receive_at_last_stage(messages, num_replicas=1):
     """Passes messages through the last site's guard. Dones and updates are its own."""
-    own, study = Done | Contribute, make_study(num_replicas)
+    own, study = Passed | Done | Contribute, make_study(num_replicas)
     queue = deque(x for x in messages if not isinstance(x, own))
     link = SimpleNamespace(send=lambda message: None, receive=queue.popleft)
     guard = StageGuard(link, study, study.num_sites - 1, lambda: [[2, "a"]])
@@ -187,7 +203,7 @@ def receive_at_last_stage(messages, num_replicas=1):
     return [guard.send(x) if isinstance(x, own) else guard.receive() for x in messages]
 
 
-FIRST_STEP = [Train(START), FORWARD, FORWARD, Done([1.0])]
+FIRST_STEP = [Train(START), FORWARD, FORWARD, Passed(), Done([1.0])]
 
 
 @pytest.mark.parametrize(
@@ -200,6 +216,13 @@ FIRST_STEP = [Train(START), FORWARD, FORWARD, Done([1.0])]
         [Train(replace(START, evaluates=True))],
         [Train(START), Train(NEXT)],
         [Train(START), BACKWARD],
+        [Train(START), replace(FORWARD, generation=1)],
+        [Train(replace(START, shard_ids=(0, 1)))],
+        [Train(replace(START, sends_state=True))],
+        [Train(replace(NEXT, receives_state=True))],
+        [Train(replace(NEXT, catches_up=True))],
+        [Train(NEXT)],
+        [*FIRST_STEP, Train(START)],
         [Train(START), replace(FORWARD, to=(0, 1))],
         [Train(START), replace(FORWARD, topic="peers")],
         [Train(START), replace(FORWARD, text="a")],
@@ -265,7 +288,9 @@ class Coordinator:
         reception.note = self.notes.append
         reception.drop_if_hung = partial(Reception.drop_if_hung, reception)
         study = make_study(len(held) // 2)
-        self.transport = transport.StageTransport(study, reception, patience=9)
+        self.transport = transport.StageTransport(
+            study, reception, len(held), patience=9
+        )
         self.transport.now = lambda: self.time
         for guest, steps in zip(self.guests, held, strict=True):
             self.events.append((guest, SiteReady([*steps], "", [1.0, 1.0], [])))
@@ -294,6 +319,8 @@ def test_the_coordinator_takes_only_a_steps_posts_from_their_sender():
         assert coordinator.hear(0, FORWARD) == (0, FORWARD)
     with pytest.raises(ValueError, match="no step calls for"):
         coordinator.hear(0, FORWARD)
+    assert coordinator.hear(1, Passed()) == (1, Passed())
+    coordinator.instruct(NEXT)
     assert coordinator.hear(1, SiteDone(loss=1.0)) == (1, Done([1.0]))
 
 
@@ -312,7 +339,7 @@ def test_the_coordinator_takes_only_a_steps_updates_and_one_at_a_time():
     with pytest.raises(ValueError, match="no step calls for"):
         coordinator.hear(2, UPDATE)
     # The second replica need not wait for the activations of the first.
-    assert coordinator.hear(3, SiteDone(loss=1.0)) == (3, Done([1.0]))
+    assert coordinator.hear(3, Passed()) == (3, Passed())
 
 
 def test_a_stage_is_not_dropped_for_a_nan_that_the_last_stage_will_report():
@@ -325,7 +352,7 @@ def test_a_stage_is_not_dropped_for_a_nan_that_the_last_stage_will_report():
 
 def test_a_site_that_runs_ahead_or_does_not_read_is_dropped():
     coordinator = Coordinator().instruct(START)
-    assert coordinator.hear(1, SiteDone(loss=1.0)) is None
+    assert coordinator.hear(1, Passed()) is None
     coordinator.num_queued = 99
     coordinator.transport.send(0, BACKWARD)
     assert "does not read" in coordinator.reasons[0]
@@ -357,6 +384,7 @@ def test_a_run_resumes_from_the_newest_step_that_all_sites_have():
     old, new = [2, "a"], [4, "a"]
     coordinator = Coordinator([old, new], ([old, new], [old, [4, "b"]]))
     assert coordinator.transport.find_start() == (2, 2)
+    coordinator.transport.find_holders([0], 2)
     coordinator.instruct(Instruction(step=3, shard_ids=(3,), saves=True))
     assert (coordinator.hear(0, Saved(3)), coordinator.record.saved) == (None, [old])
     assert coordinator.hear(1, Saved(3)) == (1, Saved(3))

@@ -1,0 +1,50 @@
+"""Carries posts, such as activations, from one host to others.
+
+A post may still be under way when its sender or its recipient rolls back. It therefore
+carries a *generation*, a number that the coordinator raises whenever a team breaks up,
+and tells each team that starts. A host takes only the posts of its own generation, so
+a route need not be in any order with the coordinator's messages.
+"""
+
+from collections import defaultdict, deque
+from typing import Protocol
+
+from diamond.runtime.actors.rounds.inbox import Inbox
+from diamond.runtime.actors.rounds.protocol import Post
+
+
+class Routes(Protocol):
+    """One host's ways to the others. Posts of one sender and topic keep their order."""
+
+    def post(self, post: Post) -> None:
+        """Sends a post to the hosts that it names, without blocking."""
+
+    def take(self, sender: int, generation: int, topic: str) -> Post | None:
+        """Returns the oldest unread post of this kind, or None if none has come."""
+
+    def wait(self) -> None:
+        """Blocks until a further post may have come, or raises as `Inbox.wait` does."""
+
+
+class RelayedRoutes:
+    """The `Routes` that lead through the coordinator, which every host can reach."""
+
+    def __init__(self, inbox: Inbox) -> None:
+        self._inbox = inbox
+        queues = self._queues = defaultdict[tuple[int, int, str], deque[Post]](deque)
+        inbox.handlers[Post.kind] = lambda post: queues[
+            post.sender, post.generation, post.topic
+        ].append(post)
+
+    def post(self, post: Post) -> None:
+        """Sends one copy to the coordinator, whatever the number of recipients."""
+        self._inbox.link.send(post)
+
+    def take(self, sender: int, generation: int, topic: str) -> Post | None:
+        """Returns a post that the inbox has sorted in."""
+        queue = self._queues[sender, generation, topic]
+        return queue.popleft() if queue else None
+
+    def wait(self) -> None:
+        """Waits for the coordinator's next message."""
+        self._inbox.wait()

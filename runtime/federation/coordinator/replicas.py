@@ -1,0 +1,285 @@
+"""Carries what sites send each other if each is a whole replica.
+
+This transport relays the pieces of the exchanges, and adds up the sites' evaluations.
+It also logs the *means*, the results of an exchange that all sites get alike, from
+which a returning site can catch up.
+"""
+
+import itertools
+import math
+from collections import deque
+from dataclasses import dataclass, field, replace
+
+from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.evaluations import OpenEvaluations
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.mean_log import MeanLog, Position
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.transport import Member, SiteTransport
+from diamond.runtime.federation.expectations import (
+    EXPECT_READY,
+    Expected,
+    RoundExpectations,
+)
+from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.relay import Relay
+from diamond.runtime.federation.robust import describe_few_holders
+from diamond.runtime.federation.study import Study
+
+
+@dataclass
+class Replica(Member):
+    """A site that is ready, with its progress through an exchange."""
+
+    # This is the instruction under which the site sends its part of the exchange. It
+    # equals `instruction`, unless the group of exchanging sites has changed during the
+    # round and a Regroup message has brought a new one.
+    attempt: Instruction = field(default_factory=Instruction)
+    # A batch is here a set of collective operations, such as all-reduces, whose inputs
+    # a site uploads together. These batches are still to come in this round.
+    batches: deque[Pieces] = field(default_factory=deque)
+    evaluates_at: int | None = None
+    has_trained: bool = False  # whether it has finished a round
+    # While the site catches up, this is the state that it has reached.
+    position: Position | None = None
+    # This has the step at which `attempt` ends, and all the batches of its exchange.
+    exchange: tuple[int, list[Pieces]] = (0, [])
+    # These are the means of the batches that were answered so far.
+    means: list[Array] = field(default_factory=list)
+
+
+class ReplicaTransport(SiteTransport[Study, Replica]):
+    """The `SiteTransport` of sites that each train the whole model."""
+
+    def __init__(
+        self, study: Study, reception: Reception, min_sites: int, patience: float
+    ) -> None:
+        super().__init__(study, reception, min_sites, patience)
+        self._expectations = RoundExpectations(study)
+        self._relay = Relay(reception.run_dir)
+        self._means = MeanLog(study, self._note)
+        self._evaluations = OpenEvaluations(study, min_sites)
+        if min_sites < study.num_sites:
+            _trace_loss_of_one(study)
+
+    def find_holders(self, ready: list[int], step: int) -> list[int]:
+        """Returns the members that can restore `step`, and begins a new history."""
+        ready = super().find_holders(ready, step)
+        self._means.begin(step, self._history, self._record.find_history(step))
+        for site in self._members.values():
+            site.position = None
+        if step == 0:
+            num_required = min(self._reception.num_to_start, self.count_awaited())
+            return ready if len(ready) >= num_required else []
+        entry = [step, self._record.find_history(step)]
+        holders = [m for m in ready if entry in (self._members[m].guest.saved or [])]
+        if 0 < len(holders) < (needed := self._config.num_witnesses):
+            self._note(describe_few_holders(step, len(holders), needed))
+        if not holders:
+            advice = self._record.advise_on_missing(
+                "if all have lost it, start anew in another directory with --out"
+            )
+            self._note(
+                f"waiting for a site that has the checkpoint of step {step:,}; {advice}"
+            )
+        return holders
+
+    def can_catch_up(self, member: int) -> bool:
+        """Returns whether the means bring a ready member up to date."""
+        return self._means.reaches(self._members[member].position)
+
+    def send(self, member: int, message: Message) -> None:
+        """Queues a message, and accepts the answers that it calls for."""
+        if (site := self._members.get(member)) is None:
+            return
+        owed = site.guest.owed
+        if isinstance(message, rounds.Results):
+            if site.attempt.rank == site.attempt.group[0]:
+                self._record_means(member, site)
+            message = self._relay.confirm(member)
+        # A new message to a site normally ends its upload, so the relay stops waiting
+        # for its pieces. AdoptState is the exception: it only supplies the state for a
+        # round that was already ordered, and the pieces of that round are still to
+        # come.
+        if not isinstance(message, rounds.AdoptState):
+            self._relay.forget(member)
+        if isinstance(message, rounds.Instruct):
+            message = self._instruct(member, site, message)
+        elif isinstance(message, rounds.Results):
+            owed.expect(self._open_next_batch(member, site))
+        elif isinstance(message, rounds.Rollback):
+            # The logged means belong to steps that are now undone, so no site may catch
+            # up by them. Restarting the log beyond the run's last step puts it out of
+            # every site's reach.
+            if site.history == self._history:
+                self._means.forget(self._study.num_steps + 1)
+            self._members[member] = Replica(site.guest)
+            owed.expect([EXPECT_READY])
+        awaits_state = (
+            isinstance(message, rounds.Train) and site.instruction.receives_state
+        )
+        self._members[member].asked_at = math.inf if awaits_state else self.now()
+        self._reception.send(site.guest, message)
+
+    def _instruct(
+        self, member: int, site: Replica, message: rounds.Instruct
+    ) -> rounds.Instruct:
+        """Revises an instruction for a site, and notes the answers that are due."""
+        message = self._revise(site, message)
+        given, reports = message.instruction, []
+        end: int | None = given.clock + 1  # the step at which the round ends, if any
+        if isinstance(message, rounds.Train):
+            end = given.clock + len(given.shard_ids) if given.shard_ids else None
+        needs_mean = end is not None and self._study.needs_mean(end)
+        instruction = replace(given, sends_replica=needs_mean)
+        if isinstance(message, rounds.Train):
+            if given.catches_up:
+                self._send_lap(site, reports=False)
+            elif given.rank in given.newcomers:
+                self._means.explain_transfer(self._label(given.rank))
+            if given.sends_state:
+                # If the state's receiver is lost, and the run goes back to the same
+                # checkpoint, this site need not upload the state again.
+                kept = rounds.ShareState.kind, f"state-{site.guest.site}"
+                self._reception.hub.expect(site.guest.connection, *kept)
+            site.position = None
+            site.instruction = instruction
+            site.evaluates_at = instruction.step if instruction.evaluates else None
+            reports = self._expectations.list_reports(instruction)
+        site.attempt = instruction
+        if not instruction.ends_run:
+            step = None if end is None else end - 1
+            batches = self._expectations.list_batches(step, instruction.group)
+            site.batches = deque(batches)
+            site.exchange, site.means = (end or 0, batches), []
+            reports += self._open_next_batch(member, site)
+        site.guest.owed.expect(reports)
+        if self._study.session.scheme.train.privacy:
+            site.guest.owed.allow(Expected(protocol.Leave.kind))
+        return replace(message, instruction=instruction)
+
+    def _record_means(self, member: int, site: Replica) -> None:
+        """Collects a batch's means, and logs them all after the exchange's last batch.
+
+        All sites get the same means, so this is called only for the first site of the
+        group that exchanges.
+        """
+        site.means += self._relay.read_means(member)
+        if site.batches:
+            return
+        (end, batches), group = site.exchange, site.attempt.group
+        dealt = (m.instruction for m in self._members.values() if m.guest.site in group)
+        if any(given.clock + len(given.shard_ids) == end for given in dealt):
+            self._means.add(end, batches, group, site.means)
+        else:
+            # Normally some site in an exchange has trained the very round that the
+            # exchange ends. Here every site in it is a straggler, whose contribution
+            # stems from an earlier round. The run goes on from the state of such a
+            # site, which cannot be derived from the logged means, so they are dropped.
+            self._means.forget(end)
+
+    def _send_lap(self, site: Replica, *, reports: bool) -> None:
+        assert site.position is not None
+        for message in self._means.make_lap(site.position, reports=reports):
+            self._reception.send(site.guest, message)
+
+    def _open_next_batch(self, member: int, site: Replica) -> list[Expected]:
+        """Returns the pieces that a site owes next, or else the end of its round."""
+        if not site.batches:
+            return [self._expectations.expect_done(site.attempt)]
+        pieces = site.batches.popleft()
+        self._relay.expect(member, pieces, site.attempt, is_last=not site.batches)
+        is_first = site.attempt.rank == site.attempt.group[0]
+        if is_first and self._means.accepts(site.exchange[1]):
+            self._relay.watch(member)
+        return [Expected(protocol.Piece.kind, {}, layouts) for layouts in pieces.sent]
+
+    def _follow_up(self, member: int) -> None:
+        """Reports the evaluations that a site's message, or its loss, has completed."""
+        if member not in self._members:
+            self._relay.forget(member)
+        awaited = [site.evaluates_at for site in self._members.values()]
+        self._deliveries += ((member, x) for x in self._evaluations.close(awaited))
+        super()._follow_up(member)
+
+    def _watch_sites(self) -> None:
+        """Shortens the timeout of a silent site for which enough others are waiting.
+
+        This applies only if the site can later catch up from the means, which makes its
+        loss cheap.
+        """
+        training = [site for site in self._members.values() if site.is_training]
+        awaited = [site for site in training if site.guest.owed]
+        are_enough = len(training) - len(awaited) >= self._min_sites
+        for site in awaited:
+            given, connection = site.instruction, site.guest.connection
+            is_usual = not (given.sends_replica or given.sends_state or given.ends_run)
+            # In a site's first round, the timeout is not shortened, because the delay
+            # of its link is still unknown. The site is only asked for heartbeats, and
+            # the time that they take to arrive measures that delay.
+            if not site.has_trained:
+                self._reception.hub.hurry(connection, math.inf)
+            elif are_enough and is_usual and self._means.accepts(site.exchange[1]):
+                # Dropping the site would waste its work of this round. It may therefore
+                # be silent for at least a tenth of the time that the round has taken so
+                # far.
+                self._reception.hub.hurry(connection, (self.now() - site.asked_at) / 10)
+
+    def _translate(
+        self, member: int, site: Replica, message: Message
+    ) -> Message | None:
+        guest = site.guest
+        site.has_trained |= isinstance(message, protocol.SiteDone)
+        if not guest.owed:
+            site.asked_at = math.inf
+        passed_on: Message | None = None
+        match message:
+            case protocol.Piece():
+                replies, passed_on = self._relay.add(member, message)
+                for recipient, reply in replies:
+                    self._reception.send(self._members[recipient].guest, reply)
+            case protocol.Leave():
+                self.leaver = guest.site
+            case protocol.MetricSums():
+                site.evaluates_at = None
+                if not self._evaluations.add(guest.site, message):
+                    self._reception.drop(guest, "sent sums that no examples can have")
+            case rounds.ShareState([step, *_]) if step != site.instruction.step:
+                self._reception.drop(guest, "sent the state of another step")
+            case _:
+                passed_on = super()._translate(member, site, message)
+        return passed_on
+
+    def _welcome(self, member: int, guest: Guest, ready: protocol.SiteReady) -> None:
+        """Passes a ready site to the `RoundCoordinator`, unless it has to catch up."""
+        is_new = member not in self._members
+        position = None if is_new else self._members[member].position
+        site = self._members[member] = Replica(guest)
+        if self.is_training:
+            site.position = position or self._means.locate(ready.held + ready.saved)
+        if site.position and self.can_catch_up(member):
+            if self._means.needs_lap(self._label(guest.site), site.position):
+                guest.owed.expect([EXPECT_READY])
+                site.asked_at = self.now()
+                self._send_lap(site, reports=True)
+                return
+            self._send_lap(site, reports=False)
+        if is_new or position:
+            self._note(f"site {self._label(guest.site)} is ready")
+        self._deliveries.append((member, ready))
+
+
+def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
+    """Traces the exchanges of a group that lacks one site.
+
+    Tracing yields the shapes of the messages, and takes time. The shapes can depend on
+    the number of sites, so losing a site calls for new traces. These are made in
+    advance, while the sites compile, so that the others need not wait for them when a
+    site drops out.
+    """
+    steps = filter(study.ends_round, range(study.num_steps))
+    for step in itertools.islice(steps, num_exchanges):
+        study.island.trace_collectives(step, study.island.full_group[1:])

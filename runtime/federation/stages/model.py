@@ -1,0 +1,85 @@
+"""Ends a served pipeline: the coordinator collects the model from its stages.
+
+The model may not fit in the coordinator's memory. It is therefore asked for in parts,
+and each part is written to the checkpoint before the next is asked for. Frozen weights,
+such as the base model under LoRA, do not cross a link: the coordinator makes them as
+the sites did, for one stage at a time. The parts also stay in the spool until the
+checkpoint is whole, so that after a restart of either end, only what is missing is
+sent. The checkpoint has the model, and no optimizer. If the pipeline has replicas that
+may differ, the model is their mean.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from diamond.runtime.actors.messages import DTYPES, Array
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.checkpoints.parts import StreamedStore
+from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.stages.disclosure import IN_GENERAL
+from diamond.runtime.federation.stages.study import NamedLayouts, StageModel, StageStudy
+from diamond.runtime.federation.study import count_bytes
+from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
+
+
+def _count_part(part: NamedLayouts) -> int:
+    return count_bytes([*part.values()])
+
+
+def _average(replicas: Sequence[Array]) -> Array:
+    """Returns the mean of an array's replicas, rounded as `read_weights` rounds it."""
+    if len(replicas) == 1:
+        return replicas[0]
+    return np.asarray(np.mean(replicas, axis=0, dtype=np.float64), replicas[0].dtype)
+
+
+def hand_over_stages(study: StageStudy, handover: Handover, run: RunDirectory) -> None:
+    """Saves the model in `run`. Each site keeps only its stage."""
+    handover.run(partial(_save_model, study, handover, run))
+
+
+def _save_model(study: StageStudy, handover: Handover, run: RunDirectory) -> None:
+    """Writes the checkpoint of the final model, and how to prepare its inputs."""
+    models = [study.list_model(stage) for stage in range(study.num_stages)]
+    # These arrays take no memory, and only tell the store the shapes.
+    shapes: dict[str, Any] = {"step": np.asarray(handover.step, np.int32)}
+    for part in (x for model in models for x in (*model.parts, model.frozen)):
+        for name, (dtype, shape) in part.items():
+            shapes[name] = np.broadcast_to(np.zeros((), DTYPES[dtype]), shape)
+    store = StreamedStore(run.checkpoints, _iter_arrays(study, handover, models))
+    store.best_step = handover.step
+    store.save(handover.step, shapes, study.job.store.meta | {DISCLOSURES: IN_GENERAL})
+    # A later model is from a run with other settings, and would hide this one.
+    store.discard_after(handover.step)
+    run.write_inputs(handover.read_inputs(), study.session.model_files)
+
+
+def _iter_arrays(
+    study: StageStudy, handover: Handover, models: Sequence[StageModel]
+) -> Iterator[tuple[str, Any]]:
+    """Yields each array of the model with its name, stage by stage."""
+    yield "step", np.asarray(handover.step, np.int32)
+    fetched = sum(_count_part(part) for model in models for part in model.parts)
+    # The checkpoint matters more than the parts that a restart would need.
+    reception, spool = handover.reception, handover.reception.spool
+    spool.reserved_bytes = fetched + sum(_count_part(model.frozen) for model in models)
+    gauge = Gauge("collecting the model", fetched, reception.note)
+    for stage, model in enumerate(models):
+        sites = study.list_suppliers(stage)
+        label = f"site{'s' * (len(sites) > 1)} {reception.label(*sites)}"
+        reception.note(f"training has ended; fetching from {label}")
+        for index, part in enumerate(model.parts):
+            copies = [handover.fetch([x], [*part.values()], index)[1] for x in sites]
+            gauge.add(_count_part(part))
+            for name, *replicas in zip(part, *copies, strict=True):
+                yield name, _average(replicas)
+            spool.reserved_bytes -= _count_part(part)
+        if model.frozen:
+            arrays = leaves.to_arrays(study.init(stage))
+            yield from ((name, arrays.pop(name)) for name in model.frozen)
+            arrays.clear()
+            spool.reserved_bytes -= _count_part(model.frozen)
