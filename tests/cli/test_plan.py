@@ -340,6 +340,6 @@ def test_a_chart_replaces_only_a_chart(call, file, tmp_path):
 
 
 def test_an_engine_says_why_it_cannot_run_a_scheme(call, file):
-    ruled = "--set", "policy.min_rows=1"
+    ruled = "--set", "policy.rows=1"
     code, _, err = call("plan", file, "--engine", "actors", *ruled)
     assert code == 1 and "`policy` with `--engine actors` is not built" in err

@@ -15,7 +15,10 @@ from tests.helpers import islands, stages, studies
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import launch, run_on_mesh
 
-pytestmark = pytest.mark.usefixtures("fp64")
+pytestmark = [
+    pytest.mark.usefixtures("fp64"),
+    pytest.mark.filterwarnings("ignore:D063"),
+]
 LOCAL = "consistency = local(every = 5)"
 DELAYED = "consistency = local(every = 5, delay = 2)"
 SKIPS = "skip_spikes = 1"
@@ -47,7 +50,13 @@ SCHEMES = {
         data="digits { batch = 8 }",
         chips="parallelism { zero(stage = 3) over chip }",
     ),
-    "stages": partial(write_stages, layers=3, mesh="stage = 3", model="tied = true"),
+    "stages": partial(
+        write_stages,
+        layers=3,
+        mesh="stage = 3",
+        model="tied = true",
+        optimizer="adam(lr = 0.1)",
+    ),
     "sharded stages": partial(
         write_stages,
         mesh="stage = 2; chip = 2",
@@ -57,7 +66,7 @@ SCHEMES = {
     "teams": partial(write_stages, clauses=DELAYED),
     "corrected teams": partial(
         write_stages,
-        clauses="consistency = local(every = 5, correction = fedprox(mu = 0.5))",
+        clauses="consistency = local(every = 5, correction = proximal(mu = 0.5))",
         train="",
     ),
 }
