@@ -7,8 +7,10 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.launch import launch_islands
+from diamond.runtime.actors.protocol import Failed
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.failures import SetupError
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import iter_records
@@ -28,6 +30,12 @@ def launch(text, folder, kill_at=(), root=None, **options):
     hosted = find_hosted_pipeline(scheme)
 
     def run_member(_, link):
+        try:
+            train_member(link)
+        except SetupError as error:  # `diamondc member` reports it in the same way.
+            link.send(Failed(str(error), error.exit_code))
+
+    def train_member(link):
         if not hosted:
             session, train = compile_scheme(text)
             return train(Job(session, run), link)

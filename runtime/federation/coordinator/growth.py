@@ -42,6 +42,8 @@ def plan_served_start(
     step, _ = record.saved[-1]
     scheme = identity.read_saved_scheme(study.meta, run_dir)
     saved = resize_meta(record.find_meta(step), scheme, run_dir)
+    # A checkpoint sorts its settings, so this lists the changes in the sites' order.
+    saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
     if not study.session.regime.has_gradients:  # Sums would not add up across a change.
         identity.check_identity(saved, study.meta | {"way_out": WAY_OUT})
     check_changes(saved, study.meta, WAY_OUT)

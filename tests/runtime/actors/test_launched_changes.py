@@ -10,7 +10,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.exchanges import sparse_updates
 from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.storage.run_layout import BRANCHED_AT
 from tests.helpers import islands, stages
 from tests.helpers.islands import fp64 as fp64
@@ -112,7 +112,7 @@ def test_a_refused_change_loses_nothing(tmp_path):
         "has 2 replicas": scheme(6, clauses=LOCAL).replace("site = 2", "site = 4"),
     }
     for message, text in refusals.items():
-        with pytest.raises(SetupError, match=message):
+        with pytest.raises(Failure, match=message):
             launch(text, run, may_change=True)
     assert launch(scheme(6, clauses=LOCAL), run).steps == 6
     assert "changed" not in (run / "metrics.jsonl").read_text()

@@ -19,7 +19,13 @@ from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import summarize_audit
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import COARSE, STEP_4, assert_like_mesh, list_changes
-from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
+from tests.helpers.studies import (
+    PATIENCE,
+    Consortium,
+    KilledError,
+    kill,
+    write_scheme,
+)
 from tests.runtime.federation.stages.test_served_stages import open_study
 from tests.runtime.federation.test_served_branches import move_on
 
@@ -150,7 +156,7 @@ def test_a_site_that_was_away_during_a_change_returns(
         futures.extend(study.start_sites(sites=[2]))
         study.coordinator.wait_for("site 2 is ready")
 
-    study.sites[0].at[8] = bring_back
+    study.sites[0].at[16] = bring_back
     futures = study.start_sites(sites=[0, 1])
     study.serve(may_change=True)
     assert [x.result(PATIENCE).steps for x in futures] == [40] * 3
@@ -222,17 +228,14 @@ def test_a_step_that_is_trained_again_has_the_new_settings():
 
 @pytest.mark.slow
 def test_a_run_whose_codec_is_now_refused_goes_on_with_another(tmp_path, monkeypatch):
+    write = partial(write_scheme, sites=3, data="digits { batch = 24 }")
     with monkeypatch.context() as patch:
         patch.setattr(sparse_updates, "_can_be_sparse", lambda *_: False)
-        study = Consortium(
-            tmp_path, write_scheme(COARSE, sites=3, steps=2), monkeypatch
-        )
+        study = Consortium(tmp_path, write(COARSE, steps=2), monkeypatch)
         study.train()
     with pytest.raises(SchemeError, match="D213"):
         study.serve()
-    study.text = write_scheme(
-        COARSE.replace("qsgd(bits = 2)", "int8"), sites=3, steps=4
-    )
+    study.text = write(COARSE.replace("qsgd(bits = 2)", "int8"), steps=4)
     study.coordinator.notes.clear()
     assert study.train(may_change=True).steps == 4
     assert [x["step"] for x in list_changes(study.run_dir)] == [2]
