@@ -217,6 +217,23 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     },
     Option.CHANGE: {},
     Option.BRANCH: {},
+    Option.PRIVATE_BRANCH: {
+        "mesh reference serve": Cell(
+            "never",
+            "such a run cannot branch, since its directory records what it has spent",
+            "resume the first run with more `steps`, or with --change",
+        ),
+        "actors server stages served_stages": ABSENT,
+    },
+    Option.MASKED_BRANCH: {
+        "serve": Cell(
+            "never",
+            "such a run cannot branch, since the keys of masks belong to one run, and "
+            "sums have no learning rate to change",
+            "omit --branch-from",
+        ),
+        "actors server stages served_stages": ABSENT,
+    },
     Option.PROFILE: {
         "server": Cell("not yet", "its members record no trace", _USE_MESH)
     },
@@ -339,6 +356,17 @@ def check_option_support(
     """Raises `error`, with a line for each of the options that the engine refuses."""
     if refusals := _describe(options, engine, _REFUSALS):
         raise error("\n".join(refusals))
+
+
+def check_branch_support(
+    scheme: Scheme, engine: str, error: type[Exception], has_policy: bool = False
+) -> None:
+    """Raises `error` if a run cannot be a branch. `has_policy` is for `--policy`."""
+    needs = set(list_needs(scheme))
+    is_private = has_policy or bool(needs & {Need.POLICY, Need.PRIVACY})
+    options = [Option.PRIVATE_BRANCH] * is_private
+    options += [Option.MASKED_BRANCH] * bool(needs & {Need.MASKS, Need.SUMS})
+    check_option_support(options, engine, error)
 
 
 def _describe(

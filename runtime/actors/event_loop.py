@@ -4,7 +4,7 @@ The coordinator decides what each member does next, and the *transport* starts m
 and carries their messages. The loop feeds messages, timeouts and failures to the
 coordinator, sends its replies, and replaces lost members.
 
-Every coordinator input is logged, so `replay` can reproduce a run exactly.
+Every input that decides something is logged, so `replay` can reproduce a run exactly.
 """
 
 import heapq
@@ -87,13 +87,10 @@ def run_event_loop(
                 return
             case protocol.Failed(reason, code):
                 pool.raise_if_fatal(member, ChildExitError(reason, code))
-            case (
-                protocol.Running() | protocol.Saved()
-            ):  # The coordinator has no use for these.
+            case protocol.Running() | protocol.Saved() | protocol.Measured():
                 log_event(content.kind, member=member, **content.export_fields())
-            case protocol.Measured():
-                log_event(content.kind, member=member, **content.export_fields())
-                dispatch(content.kind, member, content)
+                if isinstance(content, protocol.Measured):  # It may end the run.
+                    dispatch(content.kind, member, content)
             case Message():
                 if isinstance(content, protocol.Ready):
                     pool.mark_ready(member)

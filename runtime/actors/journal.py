@@ -24,8 +24,8 @@ or the host of a stage, and "lot" is the id of a batch shard.
 import contextlib
 import math
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -33,15 +33,15 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.members import count_batch_shards
-from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.actors.loss_window import LossWindow
 from diamond.runtime.assembly.methods import record_promise
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
 from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.evaluation.site_metrics import find_worst_site
-from diamond.runtime.training.loss_tracker import report_means
 from diamond.runtime.training.metrics import (
     CONVERGED,
     Metrics,
@@ -49,17 +49,28 @@ from diamond.runtime.training.metrics import (
     MetricsLog,
     format_metrics,
 )
-
-LOG_INTERVAL_STEPS = 10
-
-
-def choose_log_interval(scheme: Scheme) -> int:
-    """Returns the steps between two records of the loss. A pass gets one of its own."""
-    return 1 if find_regime(scheme.model).step_reads_all_rows else LOG_INTERVAL_STEPS
+from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
-class Journal:
-    """Writes events and derives the run's metrics from them; see `open_journal`.
+class Journal(contextlib.ExitStack):
+    """Writes events and derives the run's metrics from them, within a `with` block.
+
+    Making one describes the run for `diamondc status`, and opens its logs to append.
+
+    Args:
+        run: The locked run directory.
+        scheme: The training configuration, with its length in steps.
+        batch_size: Number of examples in a global batch.
+        progress: Receives progress updates and notes for the user.
+        resume_step: Later metrics are dropped, and so are those after the step at which
+            training begins. By default, the step of the latest checkpoint in `run`.
+        callback: Receives the numbers of each record of metrics.
+        rate_at: Maps a zero-based step to its learning rate, if that is known.
+        hosted: The pipeline that `scheme` is joined from, if members are its stages.
+
+    Raises:
+        SetupError: If a log file cannot be opened.
 
     Attributes:
         metrics_log: Writer of `metrics.jsonl`.
@@ -73,38 +84,60 @@ class Journal:
 
     def __init__(
         self,
+        run: RunDirectory,
         scheme: Scheme,
         batch_size: int,
-        events: EventLog,
-        log: MetricsLog,
         progress: Progress,
-        resume_step: int,
-        label: Callable[[int], str],
+        *,
+        resume_step: int | None = None,
+        callback: MetricsCallback | None = None,
+        rate_at: Callable[[int], float] | None = None,
         hosted: HostedPipeline | None = None,
     ) -> None:
-        self._events, self._label = events, label
-        self.metrics_log = log
-        self._progress = progress
-        self._hosted, self._has_loss = hosted, scheme.train.privacy is None
+        super().__init__()
         axes = hosted.axes if hosted else scheme.mesh[:1]
         self._axis, self._num_members = axes[0], math.prod(axis.size for axis in axes)
-        self._num_shards = count_batch_shards(scheme)
-        self._batch_size, self._log_every = batch_size, choose_log_interval(scheme)
+        train = self._train = scheme.train
+        record_promise(scheme, run)
+        run.write_info(scheme.name, train.steps, train.stop, self._num_members)
+        if resume_step is None:
+            resume_step = max(run.list_saved_steps(), default=0)
+
+        def describe(step: int) -> dict[str, float]:
+            return {"learning_rate": rate_at(step)} if rate_at else {}
+
+        log = MetricsLog(
+            run.metrics, resume_step, callback=callback, describe_step=describe
+        )
+        with contextlib.ExitStack() as logs:
+            self.metrics_log = logs.enter_context(log)
+            with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
+                self._events = logs.enter_context(EventLog(run.path))
+            self.push(logs.pop_all())  # Both stay open, now that neither has failed.
+        self.callback(progress.stop)
+        self._label = partial(label_sites, run.path)
+        self._progress = progress
+        self._hosted = hosted
+        self._batch_size, self._num_shards = batch_size, count_batch_shards(scheme)
         # The metrics log stores the mean per member, while this is the total.
         self._sent_bytes = Counter(
             {axis.name: log.sent_bytes[axis.name] * self._num_members for axis in axes}
         )
-        self._losses: list[float] = []
-        self._norms: dict[str, list[float]] = defaultdict(list)  # as many as losses
-        self._window_start = time.monotonic()
+        self._window = LossWindow(scheme, log, progress)
         self._reported_late_ranks: set[int] = set()
         self._step = resume_step  # up to which the metrics log may have records
-        self._origin = resume_step, self._window_start
+        self._origin = resume_step, time.monotonic()
         self.steps_per_second: float | None = None
         self.held_out_metrics: Metrics = {}
         self.site_metrics: list[Metrics] = []
         self.saved_step = self.num_steps = 0
         self.event_counts = Counter[str]()
+
+    def make_controller(self, saved: Iterable[int], meta: Any) -> RunController:
+        """Returns the run's controller, with the skipped batches that `meta` lists."""
+        log, schedule = self.metrics_log, make_schedule(self._train)
+        history = log.evaluations, saved, SkippedBatches.from_meta(meta)
+        return RunController(schedule, *history, converged_step=log.converged_step)
 
     def log_event(self, event: str, **fields: Any) -> None:
         """Appends an event with JSON-serializable `fields`, and updates the metrics.
@@ -134,8 +167,7 @@ class Journal:
             case "met":
                 self._sent_bytes.update(fields.get("posted", {}))
                 for metrics in fields.get("metrics", ()):
-                    for key, values in metrics.items():
-                        self._norms[key] += values
+                    self._window.add_metrics(metrics)
                 self._log_losses(step, fields["losses"])
             case "begun":
                 self._begin(step, fields)
@@ -187,18 +219,16 @@ class Journal:
             )
             note(f"{cause}; rolling back to step {step:,}")
         self._step, self.num_steps = step, fields["steps"]
-        self._losses = []
-        self._norms.clear()
-        self._window_start = time.monotonic()
-        self._origin = step, self._window_start
+        self._window.restart()
+        self._origin = step, time.monotonic()
         self._progress.start(step, self.num_steps)
 
     def _show_start(self, metrics: Metrics) -> None:
         """Shows the metrics before the first step, and keeps them out of the log."""
         self._progress.note(f"step 0: held-out {format_metrics(metrics)}")
         # Training begins only now, and its rate must not include the evaluation.
-        self._window_start = time.monotonic()
-        self._origin = 0, self._window_start
+        self._window.restart()
+        self._origin = 0, time.monotonic()
 
     def _log_evaluation(
         self, step: int, metrics: Metrics, sites: list[Metrics]
@@ -219,104 +249,22 @@ class Journal:
         first_step, start_time = self._origin
         # A step of stages can take minutes, so each loss is shown until the first mean
         # is due. Every replica has sent just one.
-        if self._hosted and step - first_step < self._log_every:
+        if self._hosted and step - first_step < self._window.interval:
             self._progress.report_loss(step, fmean(loss for [loss] in losses))
         self._progress.advance(step)
         if step > first_step:
             seconds = time.monotonic() - start_time
             self.steps_per_second = (step - first_step) / seconds
-        self._losses += [loss for member_losses in losses for loss in member_losses]
+        self._window.losses += [loss for each in losses for loss in each]
         # There is one loss per batch shard.
-        is_due = len(self._losses) >= self._log_every * self._num_shards
+        is_due = len(self._window.losses) >= self._window.interval * self._num_shards
         if is_due or step == self.num_steps:
             self._flush_losses()
 
     def _flush_losses(self) -> None:
-        if not self._losses:
-            return
-        loss = fmean(self._losses) if self._has_loss else None
-        now = time.monotonic()
-        num_examples = len(self._losses) / self._num_shards * self._batch_size
-        rate = num_examples / (now - self._window_start)
-        record = {
-            "step": self._step,
-            "loss": loss,
-            "examples_per_second": round(rate, 1),
-            "sent_bytes": {
-                axis: total // self._num_members
-                for axis, total in self._sent_bytes.items()
-            },
-        }
-        # If one site withholds its norm, those of the others are not the run's.
-        count = len(self._losses)
-        means = {key: fmean(x) for key, x in self._norms.items() if len(x) == count}
-        num_steps = math.ceil(count / self._num_shards)
-        record |= report_means(means, self._step, num_steps, self._progress)
-        self.metrics_log.write(record)
-        self._progress.report_metrics(loss, rate)
-        self._losses = []
-        self._norms.clear()
-        self._window_start = now
-
-
-@contextlib.contextmanager
-def open_journal(
-    run: RunDirectory,
-    scheme: Scheme,
-    batch_size: int,
-    progress: Progress,
-    *,
-    resume_step: int | None = None,
-    callback: MetricsCallback | None = None,
-    rate_at: Callable[[int], float] | None = None,
-    hosted: HostedPipeline | None = None,
-) -> Iterator[Journal]:
-    """Describes a run for `diamondc status`, and opens its logs for appending.
-
-    Args:
-        run: The locked run directory.
-        scheme: The training configuration, with its length in steps.
-        batch_size: Number of examples in a global batch.
-        progress: Receives progress updates and notes for the user.
-        resume_step: Later metrics are dropped, and so are those after the step at which
-            training begins. By default, the step of the latest checkpoint in `run`.
-        callback: Receives the numbers of each record of metrics.
-        rate_at: Maps a zero-based step to its learning rate, if that is known.
-        hosted: The pipeline that `scheme` is joined from, if members are its stages.
-
-    Raises:
-        SetupError: If a log file cannot be opened.
-    """
-    train = scheme.train
-    record_promise(scheme, run)
-    num_members = hosted.num_hosts if hosted else scheme.mesh[0].size
-    run.write_info(scheme.name, train.steps, train.stop, num_members)
-    if resume_step is None:
-        resume_step = max(run.list_saved_steps(), default=0)
-
-    def describe(step: int) -> dict[str, float]:
-        return {"learning_rate": rate_at(step)} if rate_at else {}
-
-    with MetricsLog(
-        run.metrics, resume_step, callback=callback, describe_step=describe
-    ) as log:
-        with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
-            events = EventLog(run.path)
-        label = partial(label_sites, run.path)
-        with events:
-            try:
-                yield Journal(
-                    scheme,
-                    batch_size,
-                    events,
-                    log,
-                    progress,
-                    resume_step,
-                    label,
-                    hosted,
-                )
-            finally:
-                progress.stop()
+        sent = {axis: n // self._num_members for axis, n in self._sent_bytes.items()}
+        sizes = self._batch_size, self._num_shards
+        self._window.flush(self._step, *sizes, sent_bytes=sent)
 
 
 def read_events(run: RunDirectory) -> list[Event]:

@@ -20,7 +20,7 @@ from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.check import check_scheme, check_stages
 from diamond.runtime.actors.event_loop import run_event_loop
-from diamond.runtime.actors.journal import Journal, open_journal
+from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
 from diamond.runtime.actors.stages.job import (
@@ -35,13 +35,11 @@ from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.hosts import start_hosts
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
 def launch_islands(
@@ -114,7 +112,7 @@ def launch_islands(
         )
         start = start_hosts(session, job.store, schedule, progress.note, pin)
         journal = stack.enter_context(
-            open_journal(
+            Journal(
                 run,
                 scheme,
                 job.batch_size,
@@ -137,12 +135,7 @@ def launch_islands(
             for line in describe_stages(job):
                 progress.note(line)
         log_event("started", members=num_members, least=min_members, **source)
-        controller = RunController(
-            schedule,
-            journal.metrics_log.evaluations,
-            job.store.saved_steps,
-            SkippedBatches.from_meta(start.saved),
-        )
+        controller = journal.make_controller(job.store.saved_steps, start.saved)
         coordinator = make_coordinator(
             job, min_members, job.find_start, log_event, controller
         )

@@ -14,6 +14,7 @@ from typing import Any
 
 import jax
 
+from diamond.dsl.support import check_branch_support
 from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
@@ -95,11 +96,8 @@ def run_session(
             "depend on earlier runs: omit it, and choose another output directory"
         )
     with fail_together(peers) if branch_from else contextlib.nullcontext():
-        if branch_from and (scheme.train.privacy or scheme.policy or policies):
-            raise failures.SetupError(
-                "a run with `privacy` or a `policy` cannot branch, since its directory "
-                "records what it has used up: resume the first run with --change"
-            )
+        if branch_from:
+            check_branch_support(scheme, "mesh", failures.SetupError, bool(policies))
     if may_resize:
         check_partition(scheme)
     if peers.num_processes > 1:

@@ -10,9 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.model_store import HISTORY
@@ -27,22 +24,6 @@ _WITHOUT_IT = (
     "A site that has a whole replica and was away at that step can omit --branch-from, "
     "and then gets the model from the others"
 )
-
-
-def check_branch(scheme: Scheme, *, has_policy: bool = False) -> None:
-    """Raises `SetupError` if a served run of this scheme cannot be a branch."""
-    if has_policy or scheme.policy or scheme.train.privacy:
-        raise SetupError(
-            "a run with `privacy` or a `policy` cannot branch, since its directory "
-            "records what it has spent: raise `steps` to train on"
-        )
-    # Masks rest on keys that belong to one run. A model that learns by sums, such as a
-    # regression, has no learning rate that a branch could change.
-    if is_masked(scheme) or learns_by_sums(scheme.model):
-        raise SetupError(
-            "a run with `masked = true`, or of a model that learns by sums, cannot "
-            "branch: omit --branch-from"
-        )
 
 
 def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:

@@ -39,6 +39,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     is_masked,
     replicas_agree_after,
 )
+from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
 from diamond.runtime.actors.rounds.state_transfer import (
@@ -81,12 +82,18 @@ def find_served_pipeline(
 
 def check_site_scheme(
     scheme: Scheme, num_hosts: int | None = None, *, has_policy: bool = False
-) -> None:
-    """Raises `InvalidSchemeError` if a valid scheme cannot be served to sites.
+) -> tuple[HostedPipeline | None, int]:
+    """Returns any pipeline whose stages are the sites, and the number of sites.
 
     `num_hosts` is as in `find_served_pipeline`. With `has_policy`, the caller is a site
     that has a policy of its own.
+
+    Raises:
+        InvalidSchemeError: If a valid scheme cannot be served to sites.
+        SetupError: If `num_hosts` counts neither its replicas nor its stages.
     """
+    if scheme.mesh and num_hosts is not None:
+        check_host_count(scheme, num_hosts)
     runner = choose_served_runner(scheme, num_hosts)
     check_support(scheme, runner, InvalidSchemeError)
     check_option_support([Option.POLICY] * has_policy, runner, InvalidSchemeError)
@@ -95,6 +102,8 @@ def check_site_scheme(
         problems += _find_problems(scheme)
     if problems := [*problems, *find_bypasses(scheme)]:
         raise InvalidSchemeError("\n".join(problems))
+    hosted = find_served_pipeline(scheme, num_hosts)
+    return hosted, hosted.num_hosts if hosted else scheme.mesh[0].size
 
 
 def _find_problems(scheme: Scheme) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 import contextlib
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -46,18 +46,15 @@ class Profiler:
     _first_step: int = 0
     _last_step: int = 0
 
-    @contextlib.contextmanager
-    def record_step(self, state: Any) -> Iterator[None]:
+    def record_step(self, state: Any) -> contextlib.AbstractContextManager[Any]:
         """Wraps the dispatch of the step that follows `state`."""
+        # This is no generator, which would keep `state` in memory during the step.
         if self.directory is None:
-            yield
-            return
-        step = int(state.step)
+            return contextlib.nullcontext()
         if not self._is_tracing:
             self._start_if_compiled(self.directory, state)
-        self._last_step = step + 1
-        with jax.profiler.StepTraceAnnotation("train", step_num=step + 1):
-            yield
+        self._last_step = int(state.step) + 1
+        return jax.profiler.StepTraceAnnotation("train", step_num=self._last_step)
 
     def finish_if_due(self, state: Any) -> None:
         """Writes the trace if `state` is the result of its last step."""

@@ -3,7 +3,8 @@
 A step of a large model can take minutes, and a round hours. Stages therefore get an
 instruction for each step, so that every loss shows at once, a run can save or stop in
 the middle of a round, and a site can bound what it has to accept. Within a round, no
-team waits for another.
+team waits for another. All save the same step, which the fastest team must not have
+passed, so a checkpoint or a stop takes until the slowest has come as far.
 
 The last stage knows a step's loss, and sends Passed, before the first one has finished
 its backward passes. The next instruction is thus there by the time that it is needed.
@@ -29,6 +30,9 @@ class Pacer:
     Args:
         config: Says how many teams there are, and of how many hosts.
         log_event: Receives each step once all teams have finished it.
+
+    Attributes:
+        step: The number of steps that all teams have finished.
     """
 
     def __init__(self, config: protocol.RoundConfig, log_event: LogEventFn) -> None:
@@ -40,7 +44,7 @@ class Pacer:
 
     def _begin(self, step: int) -> None:
         """Forgets all that was under way, since training starts anew at `step`."""
-        self._num_finished = self._round_end = step
+        self.step = self._round_end = step
         self._latest: dict[int, Instruction] = {}  # by team, in rank order
         self._reports: dict[int, list[Done]] = defaultdict(list)  # by team
         self._contributions: dict[int, tuple[int, protocol.Contribute]] = {}  # by host
@@ -75,7 +79,7 @@ class Pacer:
         else:
             self._arrived.append(team)
         # The log must have a step before it has that step's checkpoint or evaluation.
-        if self._num_finished < end and rounds.pauses_at(end):
+        if self.step < end and rounds.pauses_at(end):
             return []
         arrived, self._arrived = self._arrived, []
         rounds.end_round_at(end)
@@ -103,10 +107,10 @@ class Pacer:
         """Keeps a team's report of a step, and logs the step once all have sent one."""
         self._reports[team].append(report)
         if all(self._reports[each] for each in self._latest):
-            self._num_finished += 1
+            self.step += 1
             fields = protocol.list_reports(
                 [self._reports[x].pop(0) for x in self._latest]
             )
             fields |= {"posted": self._by_axis, "posted_by": self._by_host}
-            self._log_event("met", step=self._num_finished, **fields)
+            self._log_event("met", step=self.step, **fields)
             self._by_axis, self._by_host = Counter(), Counter()

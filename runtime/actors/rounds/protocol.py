@@ -38,7 +38,7 @@ from diamond.dsl.vocabulary.queries.members import count_witnesses, find_outer_r
 from diamond.dsl.vocabulary.queries.roles import get_partition
 from diamond.runtime.actors.ledger import LockstepLedger, ShardLedger
 from diamond.runtime.actors.messages import Array, Message, index_kinds
-from diamond.runtime.actors.rounds.witnesses import take_medians
+from diamond.runtime.actors.rounds.witnesses import take_means, take_medians
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,10 +330,6 @@ def evaluate_contributions(messages: Sequence[Contribute]) -> list[Results]:
 
 
 def average_replicas(messages: Sequence[Message], config: RoundConfig) -> list[Array]:
-    """Averages the models of Done messages in float64, or takes their medians."""
-    if config.num_witnesses > 1:
-        return take_medians([message.arrays for message in messages])
-    return [
-        np.mean(replicas, axis=0, dtype=np.float64).astype(replicas[0].dtype)
-        for replicas in zip(*(message.arrays for message in messages), strict=True)
-    ]
+    """Averages the models of Done messages, or takes their medians."""
+    combine = take_medians if config.num_witnesses > 1 else take_means
+    return combine([message.arrays for message in messages])

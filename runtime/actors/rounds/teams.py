@@ -75,8 +75,8 @@ class Teams:
 
     @property
     def step(self) -> int:
-        """Number of global batches assigned before the current round."""
-        return self._rounds.step
+        """Training progress, in global batches."""
+        return (self._pacer or self._rounds).step
 
     @property
     def deadline(self) -> float:

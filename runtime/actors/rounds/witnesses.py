@@ -30,6 +30,15 @@ def take_medians(reports: Sequence[Sequence[Array]]) -> list[Array]:
     return [_take_median(np.stack(copies)) for copies in zip(*reports, strict=True)]
 
 
+def take_means(reports: Sequence[Sequence[Array]]) -> list[Array]:
+    """Like `take_medians`, but averages in float64, as `read_weights` does."""
+    copies = zip(*reports, strict=True)
+    return [
+        np.asarray(np.mean(x, 0, np.float64), x[0].dtype) if x[1:] else x[0]
+        for x in copies
+    ]
+
+
 def _take_median(rows: Array) -> Array:
     # NumPy sorts NaN to the end only in its own types, and bfloat16 is not one of them.
     # Types from outside NumPy, which have the kind "V", are therefore sorted as

@@ -4,14 +4,9 @@ These duties depend on whether the stage shares the run directory and the data w
 other stages, whereas its training does not.
 """
 
-from collections.abc import Iterator
-
 from diamond.compiler.islands.stages.program import StageProgram
-from diamond.compiler.step.state import State
-from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds.duties import Duties
 from diamond.runtime.actors.rounds.protocol import Instruction
-from diamond.runtime.actors.stages.evaluation import evaluate_stage
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.data import Batch
@@ -37,10 +32,3 @@ class StageDuties(Duties):
     def read_held_out(self) -> Batch:
         """Returns the held-out examples."""
         return self.job.session.data.held_out()
-
-    def evaluate(self, state: State, instruction: Instruction) -> Iterator[Message]:
-        """Does this host's share of any evaluation. One host yields the metrics."""
-        if instruction.evaluates:
-            own = self.job, self.program, self.mailbox
-            if measured := evaluate_stage(*own, state, self.read_held_out()):
-                yield measured

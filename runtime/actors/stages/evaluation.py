@@ -4,47 +4,38 @@ All stages read the same examples, and cut them into the microbatches of a train
 step. If there are several replicas, the first evaluates their mean.
 """
 
+from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 
-from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples, pad_examples, put_batch
 from diamond.compiler.program.evaluation import report_metrics
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Params, resize_batch
 from diamond.runtime.actors.protocol import Measured
-from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.actors.stages.mailbox import Mailbox
-from diamond.runtime.data import Batch
+from diamond.runtime.actors.rounds.witnesses import take_means
+from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.training.evaluation.site_metrics import evaluate_by_site
 
 HELD_OUT, RECEIPT, REPLICA = "held out", "receipt", "replica"
 
 
-def evaluate_stage(
-    job: StageJob,
-    program: StageProgram,
-    mailbox: Mailbox,
-    state: State,
-    held_out: Batch,
-) -> Measured | None:
-    """Does one host's share of an evaluation. One host gets the metrics."""
-    data, task, step = job.session.data, job.session.task, int(state.step)
-    examples = {name: np.asarray(rows) for name, rows in held_out.items()}
-    is_reporter = mailbox.host == len(job.parts) - 1
+def evaluate_stage(host: StageDuties, state: State) -> Iterator[Measured]:
+    """Does one host's share of an evaluation. One host yields the metrics."""
+    data, task, step = host.job.session.data, host.job.session.task, int(state.step)
+    examples = {name: np.asarray(rows) for name, rows in host.read_held_out().items()}
+    is_reporter = host.mailbox.host == len(host.job.parts) - 1
     if not len(next(iter(examples.values()))):
-        return Measured(step, {}) if is_reporter else None
-    if (params := _average_replicas(job, program, mailbox, state)) is None:
-        return None
-    metrics = _measure(job, program, mailbox, (params, state.variables), examples)
-    if not is_reporter:
-        return None
-    overall, sites = evaluate_by_site(
-        lambda parts: report_metrics(task, metrics, examples, parts), data, task
-    )
-    return Measured(step, overall, list(sites) or None)
+        yield from [Measured(step, {})] * is_reporter
+    elif (params := _average_replicas(host, state)) is not None:
+        metrics = _measure(host, (params, state.variables), examples)
+        if is_reporter:
+            report = partial(report_metrics, task, metrics, examples)
+            overall, sites = evaluate_by_site(report, data, task)
+            yield Measured(step, overall, list(sites) or None)
 
 
 def count_under_way(num_microbatches: int, num_stages: int) -> int:
@@ -56,10 +47,9 @@ def count_under_way(num_microbatches: int, num_stages: int) -> int:
     return max(num_microbatches, 2 * num_stages)
 
 
-def _average_replicas(
-    job: StageJob, program: StageProgram, mailbox: Mailbox, state: State
-) -> Params | None:
+def _average_replicas(host: StageDuties, state: State) -> Params | None:
     """Returns the stage's mean parameters in the first replica, and None in others."""
+    job, program, mailbox = host.job, host.program, host.mailbox
     executables, plan = program.island.program.executables, program.island.context.plan
     first, *others = range(
         mailbox.host % len(job.parts), job.hosted.num_hosts, len(job.parts)
@@ -73,18 +63,14 @@ def _average_replicas(
     if mailbox.host != first:
         mailbox.post([first], REPLICA, leaves)
         return None
-    replicas = [mailbox.take(host, REPLICA).arrays for host in others]
-    means = [
-        jax.device_put(np.mean([x, *copies], 0, np.float64).astype(x.dtype), x.sharding)
-        for x, *copies in zip(leaves, *replicas, strict=True)
-    ]
+    replicas = [leaves, *(mailbox.take(other, REPLICA).arrays for other in others)]
+    means = jax.device_put(take_means(replicas), [x.sharding for x in leaves])
     return executables.frozen.join(jax.tree.unflatten(treedef, means), frozen)
 
 
-def _measure(
-    job: StageJob, program: StageProgram, mailbox: Mailbox, model: Any, examples: Any
-) -> dict[str, Any]:
+def _measure(host: StageDuties, model: Any, examples: Any) -> dict[str, Any]:
     """Returns each example's metrics at the last stage, and nothing at the others."""
+    job, program, mailbox = host.job, host.program, host.mailbox
     executables, part = program.island.program.executables, program.part
     num_microbatches, last = program.island.context.plan.accumulate, len(job.parts) - 1
     shapes = resize_batch(executables.batch_shapes, num_microbatches, 1)

@@ -76,6 +76,10 @@ class StageJob(Job):
         axes = tuple(axis.name for axis in self.hosted.axes)
         return replace(config, axes=axes, shows_start=self.shows_start)
 
+    def find_start(self) -> tuple[int, int]:
+        """Ignores a clock that whole replicas have saved, since no stage is absent."""
+        return (super().find_start()[0],) * 2
+
     def ends_round(self, clock: int) -> bool:
         """Also ends a round for a checkpoint or an evaluation, at its exact step."""
         train = self.session.scheme.train

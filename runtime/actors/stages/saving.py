@@ -14,6 +14,7 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.stages.duties import StageDuties
+from diamond.runtime.actors.stages.evaluation import evaluate_stage
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox, PostedValues
 from diamond.runtime.checkpoints.layout import BLOCKS_KEY
@@ -84,7 +85,8 @@ class SharedStageDuties(StageDuties):
             self._save(state, instruction)
             if self.mailbox.host == 0:
                 yield Saved(instruction.step)
-        yield from self.evaluate(state, instruction)
+        if instruction.evaluates:
+            yield from evaluate_stage(self, state)
         if instruction.ends_run:  # The first host to report the end will end the run.
             self.peers.all_gather(None)
 

@@ -68,7 +68,7 @@ class Handover:
         self._told: set[int] = set()  # the connections that have the result
         # A connection that owes an answer has the time since which it does.
         self._asked_at: dict[int, float] = {}
-        # These sites wait for the coordinator, each with its HasModel or SendModel.
+        # These connections wait for a reply, each with its HasModel or SendModel.
         self._waiting: dict[int, tuple[Guest, Any]] = {}
         self._refused: set[int] = set()  # sites that were told that there is no model
         self._inputs: list[bytes] = []  # JSON on how to prepare the model's inputs
@@ -101,7 +101,7 @@ class Handover:
                     collect()
                     record.has_model = True
                     reception.save_record()
-            while self._list_missing() or reception.guests:
+            while self._list_missing() or (read and reception.guests):
                 while self._waiting:
                     _, (guest, offer) = self._waiting.popitem()
                     if isinstance(offer, protocol.HasModel):
@@ -133,28 +133,26 @@ class Handover:
             has_inputs = part is None or part == guest.site == 0
             inputs: Layouts = [("uint8", (offer.inputs,))] if has_inputs else []
             upload = Expected(protocol.Model.kind, {}, layouts + inputs)
-            if part is None:
-                guest.owed.expect_one_of(upload, Expected(protocol.Decline.kind))
-                # All sites have the same model, so any can complete another's upload.
-                reception.hub.expect(guest.connection, upload.kind, "model")
-                reception.note(
-                    f"fetching the model from site {reception.label(guest.site)}"
-                )
-                reception.send(guest, protocol.SendModel())
-            else:
-                guest.owed.expect([upload])
-                name = f"model-{guest.site}-{part}"
-                reception.hub.expect(guest.connection, upload.kind, name)
-                reception.send(guest, protocol.SendPart(part))
+            declines = [Expected(protocol.Decline.kind)] * self._are_replicas
+            guest.owed.expect_one_of(upload, *declines)
+            # All replicas have the same model, so any can complete another's upload.
+            name = "model" if part is None else f"model-{guest.site}-{part}"
+            reception.hub.expect(guest.connection, upload.kind, name)
+            label = reception.label(guest.site)
+            if not part:
+                reception.note(f"fetching the model from site {label}")
+            request = protocol.SendModel() if part is None else protocol.SendPart(part)
+            reception.send(guest, request)
             answer = None
             while answer is None and guest.connection in reception.guests:
                 answer = self._receive(sites)
+                if self._waiting.pop(guest.connection, None):
+                    reception.drop(guest, "asked for the model that it was to send")
             if isinstance(answer, protocol.Decline):
-                label = reception.label(guest.site)
                 reception.note(f"site {label} may not send the model; {SEE_ITS_OUTPUT}")
                 reception.dismiss(guest)
             elif answer and (not has_inputs or self._keep_inputs(guest, answer)):
-                self._waiting[guest.site] = guest, offer
+                self._waiting[guest.connection] = guest, offer
                 return guest.site, answer.arrays[: len(layouts)]
 
     def read_inputs(self) -> dict[str, Any]:
@@ -185,10 +183,10 @@ class Handover:
     def _await_holder(self, sites: Collection[int]) -> tuple[Guest, protocol.HasModel]:
         """Returns one of `sites` that waits with the model, and now owes an answer."""
         while True:
-            for site, (_, offer) in self._waiting.items():
-                if site in sites and isinstance(offer, protocol.HasModel):
-                    return self._waiting.pop(site)
-            if self._list_missing() <= self._waiting.keys():
+            for guest, offer in self._waiting.values():
+                if guest.site in sites and isinstance(offer, protocol.HasModel):
+                    return self._waiting.pop(guest.connection)
+            if self._list_missing() <= {x.site for x, _ in self._waiting.values()}:
                 raise _NoSupplierError
             self._receive(sites)
 
@@ -202,7 +200,9 @@ class Handover:
         for guest in list(reception.guests.values()):
             if guest.site in needed:
                 self._last_seen = now
-            if guest.site not in self._waiting:
+            # No other site can stand in for a stage that takes long to compile.
+            is_watched = self._are_replicas or guest.saved is not None
+            if is_watched and guest.connection not in self._waiting:
                 asked_at = self._asked_at.setdefault(guest.connection, now)
                 reception.drop_if_hung(guest, asked_at, self._patience)
         if self._should_stop() or now > self._last_seen + AWAY_SECONDS:
@@ -224,13 +224,12 @@ class Handover:
             case protocol.SiteReady():
                 reception.admit(guest, content, self._study)
             case protocol.HasModel() | protocol.SendModel():
-                self._waiting[guest.site] = guest, content
+                self._waiting[guest.connection] = guest, content
             case protocol.Model() | protocol.Decline():
                 return content
             case str(reason):
-                self._waiting = {
-                    n: x for n, x in self._waiting.items() if x[0] is not guest
-                }
+                self._waiting.pop(guest.connection, None)
                 if guest.site not in self._record.served:
-                    reception.note(f"site {reception.label(guest.site)} {reason}")
+                    label = reception.label(guest.site)
+                    reception.note(f"site {label} {reason}; waiting for it, or Ctrl-C")
         return None

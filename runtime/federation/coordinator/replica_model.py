@@ -9,7 +9,7 @@ from diamond.runtime.actors.rounds.witnesses import take_medians
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.federation.coordinator.handover import Handover
-from diamond.runtime.federation.disclosure import list_disclosures
+from diamond.runtime.federation.disclosure import list_disclosures, list_sent_norms
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -18,7 +18,9 @@ from diamond.runtime.storage.run_layout import RunDirectory
 def hand_over_replica(study: Study, handover: Handover, run: RunDirectory) -> None:
     """Saves the model in `run`, and sends it to each site that lacks it."""
     reception, step = handover.reception, handover.step
-    store = ModelStore(study, run, reception.note, list_disclosures(study))
+    norms = list_sent_norms(study.session.scheme, ()).values()
+    sent = [*list_disclosures(study), *(f"{x}, if it has agreed" for x in norms)]
+    store = ModelStore(study, run, reception.note, sent)
 
     def collect() -> None:
         state = leaves.to_targets(study.island.program.abstract_state).values()

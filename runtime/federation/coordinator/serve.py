@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.support import check_branch_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
-from diamond.runtime.actors.journal import open_journal
+from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import collect_result
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
@@ -57,14 +58,11 @@ from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +124,7 @@ def serve_sites(
     """
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
     if options.branch_from:
-        branches.check_branch(scheme)
+        check_branch_support(scheme, "serve", SetupError)
         origin, _ = split_checkpoint(options.branch_from)
         num_hosts = num_hosts or recall_hosts(scheme, origin)
     serving = choose_serving(scheme, num_hosts)
@@ -345,7 +343,7 @@ def _train(
             raise _make_interruption(record, signals[0])
         return bool(signals) or transport.leaver is not None
 
-    with open_journal(
+    with Journal(
         run,
         scheme,
         study.session.step_examples,
@@ -384,13 +382,7 @@ def _train(
 
         start.log_changes(journal.metrics_log)
         log_event("started", sites=study.num_sites, least=min_sites)
-        controller = RunController(
-            make_schedule(scheme.train),
-            journal.metrics_log.evaluations,
-            saved_steps,
-            SkippedBatches.from_meta({"left_out": record.left_out}),
-            converged_step=journal.metrics_log.converged_step,
-        )
+        controller = journal.make_controller(saved_steps, {"left_out": record.left_out})
         run_event_loop(
             transport.make_coordinator(controller, log_event),
             transport,

@@ -15,7 +15,7 @@ from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.runtime.actors.check import check_host_count, find_invalid_size
+from diamond.runtime.actors.check import find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
@@ -39,7 +39,6 @@ from diamond.runtime.federation.study import (
     Study,
     StudyT,
     check_site_scheme,
-    find_served_pipeline,
     plan_study,
 )
 from diamond.runtime.federation.summaries import make_stand_in
@@ -54,10 +53,7 @@ def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any
         InvalidSchemeError: If sites cannot train the scheme.
         SetupError: If `num_hosts` counts neither its replicas nor its stages.
     """
-    hosted = find_served_pipeline(scheme, num_hosts)
-    if scheme.mesh and num_hosts is not None:
-        check_host_count(scheme, num_hosts)
-    check_site_scheme(scheme, num_hosts)
+    hosted, _ = check_site_scheme(scheme, num_hosts)
     return StageServing(hosted) if hosted else ReplicaServing(scheme)
 
 

@@ -148,6 +148,7 @@ class GuardedLink(ABC, Generic[StudyT]):
         # number of distinct batches, in ascending order.
         if study.skips_batches:
             asked = sorted({shard // study.num_replicas for shard in given.shard_ids})
+            asked = [batch for batch in asked if batch >= step]
             batches = asked if len(asked) == len(batches) else batches
         rank = self._site // study.num_stages
         shard_ids = (batch * study.num_replicas + rank for batch in batches)

@@ -6,7 +6,7 @@ new connection. Every message passes through these *links*, wrappers that each d
 job and pass the message on. They are listed from the *member*, the site's training
 loop, out to the connection. `MaskedLink` is there only in a run with masked sums.
 
-    ProgressLink -> GuardedLink -> CatchUpLink -> MaskedLink -> PiecewiseLink
+    ProgressLink -> ReplicaGuard -> CatchUpLink -> MaskedLink -> PiecewiseLink
     -> LeavingLink -> MeteredLink
 
 A site that is a stage of a pipeline trains as `stages/site.py` describes.
@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from diamond.dsl.support import check_branch_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
@@ -33,7 +34,6 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.old_formats import CURRENT, Rules, find_rules
 from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
 from diamond.runtime.federation import model_transfer, protocol
-from diamond.runtime.federation.branches import check_branch
 from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.model_store import ModelStore
@@ -62,7 +62,6 @@ from diamond.runtime.federation.stages.site import StageSite
 from diamond.runtime.federation.study import (
     check_site_scheme,
     count_bytes,
-    find_served_pipeline,
 )
 from diamond.runtime.hub.imported.folder import check_pinned
 from diamond.runtime.policy import describe_statistics
@@ -231,13 +230,11 @@ class _Site:
         state, site = self._state, self._state.identity.site
         scheme = state.options.load(state.dialog.text)
         scheme = rules.keep_unit(scheme, state.progress.note)
-        num_hosts = state.dialog.hosts
-        check_site_scheme(scheme, num_hosts, has_policy=bool(state.options.policies))
-        hosted = find_served_pipeline(scheme, num_hosts)
-        num_sites = hosted.num_hosts if hosted else scheme.mesh[0].size
+        num_hosts, has_policy = state.dialog.hosts, bool(state.options.policies)
+        hosted, num_sites = check_site_scheme(scheme, num_hosts, has_policy=has_policy)
         require(site < num_sites, f"a scheme that has no site {site}")
         if state.options.branch_from:
-            check_branch(scheme, has_policy=bool(state.options.policies))
+            check_branch_support(scheme, "serve", SetupError, has_policy)
         if state.options.data_root:
             # A later stage has no use for the data, which may be a terabyte.
             needed = replace(scheme, data=None) if hosted and site else scheme

@@ -6,10 +6,8 @@ instructions have thus been checked against the scheme already. Outgoing message
 have the loss of every step, which the `GuardedLink` then reduces to one mean.
 """
 
-import time
-from statistics import fmean
-
-from diamond.runtime.actors.journal import choose_log_interval
+from diamond.compiler.step.task import SKIPPED
+from diamond.runtime.actors.loss_window import LossWindow
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import Measured, Ready
 from diamond.runtime.actors.rounds.protocol import Done, Passed, Rollback, Train
@@ -30,8 +28,7 @@ class ProgressLink:
         self._step: int | None = None
         # A last stage may get its next instruction before it reports this step.
         self._passed: int | None = None
-        self._losses: list[float] = []
-        self._window_start = time.monotonic()
+        self._window = LossWindow(study.session.scheme, state.log, state.progress)
 
     def send(self, message: Message) -> None:
         """Forwards a message."""
@@ -42,11 +39,13 @@ class ProgressLink:
             self._progress.stop()
             self._progress.note("ready; waiting for the next round")
         elif isinstance(message, Measured) and message.step == 0:
-            self._window_start = time.monotonic()  # Training begins only now.
+            self._window.restart()  # Training begins only now.
         elif isinstance(message, Passed):
             self._passed = self._step
         elif isinstance(message, Done) and message.losses and self._step is not None:
             start = self._step if self._passed is None else self._passed
+            # Under masks, only the site itself can tell that it has skipped a step.
+            self._window.add_metrics({SKIPPED: message.metrics.get(SKIPPED, [])})
             self._report(start, message.losses)
             # Only a model that learns by sums reports whether it has converged. Each of
             # its rounds is one step, so after this round `start + 1` steps are
@@ -63,23 +62,14 @@ class ProgressLink:
 
     def _report(self, start: int, losses: list[float]) -> None:
         """Takes the losses of the round from `start` on, and logs a mean if due."""
-        step = start + len(losses)
-        self._losses += losses
+        step, window = start + len(losses), self._window
+        window.losses += losses
         self._progress.advance(step)
-        session = self._study.session
-        has_loss = session.scheme.train.privacy is None
-        is_last = step == self._study.num_steps
-        if len(self._losses) >= (1 if is_last else choose_log_interval(session.scheme)):
-            now, loss = time.monotonic(), fmean(self._losses) if has_loss else None
-            num_examples = len(self._losses) * self._study.step_examples
-            rate = num_examples / (now - self._window_start)
-            self._progress.report_metrics(loss, rate)
-            record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
-            self._log.write(record)
-            self._losses, self._window_start = [], now
+        if len(window.losses) >= window.interval or step == self._study.num_steps:
+            window.flush(step, self._study.step_examples, num_shards=1)
         # Until the first mean is due, the loss of each step is shown, so that the user
         # sees progress early.
-        elif has_loss and len(self._losses) == step:
+        elif window.has_loss and len(window.losses) == step:
             for number, loss in enumerate(losses, start + 1):
                 self._progress.report_loss(number, loss)
 
@@ -92,7 +82,7 @@ class ProgressLink:
                 write_presence(self._run_dir)
                 self._log.rewind(step)
                 self._progress.start(step, max(step, self._study.num_steps))
-                self._losses, self._window_start = [], time.monotonic()
+                self._window.restart()
             self._step = step
         elif isinstance(message, Rollback):
             self._progress.note("the run goes back to its latest checkpoint")

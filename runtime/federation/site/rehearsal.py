@@ -12,14 +12,13 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
-from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.explain import describe_reading
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.site.setup import SiteSetup
 from diamond.runtime.federation.stages.study import plan_stages
-from diamond.runtime.federation.study import check_site_scheme, find_served_pipeline
+from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.policy.daily_limit import collect_policies
 from diamond.runtime.privacy.budget import check_budgets
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -39,11 +38,8 @@ def rehearse_site(
     If `join` would refuse the data or the scheme, this raises the same error.
     `num_hosts` is the `--hosts` with which the coordinator will serve the scheme.
     """
-    if scheme.mesh and num_hosts is not None:
-        check_host_count(scheme, num_hosts)
-    check_site_scheme(scheme, num_hosts, has_policy=bool(own))
-    hosted = find_served_pipeline(scheme, num_hosts)
-    if site >= (num_sites := hosted.num_hosts if hosted else scheme.mesh[0].size):
+    hosted, num_sites = check_site_scheme(scheme, num_hosts, has_policy=bool(own))
+    if site >= num_sites:
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
     if hosted:
         if site > 0:  # What it sends depends on the data, which only site 0 has.

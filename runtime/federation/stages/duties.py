@@ -16,6 +16,7 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.stages.duties import StageDuties
+from diamond.runtime.actors.stages.evaluation import evaluate_stage
 from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch
@@ -25,6 +26,11 @@ from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES, BatchForecast
 from diamond.runtime.federation.stages.study import StageStudy
+
+# In one step, site 0 posts two batches ahead, or as many as have this size. A whole
+# round's would hold up its next activations. With two, only a replica that is more than
+# twice as fast ever waits for a batch, and it would wait at the exchange anyway.
+BYTES_AHEAD = 2**20
 
 
 class SiteStageDuties(StageDuties):
@@ -78,18 +84,19 @@ class SiteStageDuties(StageDuties):
             self._saved_step = instruction.step
         if instruction.saves:
             yield Saved(instruction.step)
-        yield from self.evaluate(state, instruction)
+        if instruction.evaluates:
+            yield from evaluate_stage(self, state)
 
     def read_batch(self, instruction: Instruction) -> Batch:
         """Returns a step's batch, which site 0 has normally posted already."""
         self._step, ids = instruction.step, instruction.shard_ids
         self._progress.advance(self._step)
-        num_skipped, self._unsent = self._forecast.advance(ids)
-        if self._step + len(ids) == self._study.num_steps:  # No round follows.
-            del self._unsent[-1:]
+        num_skipped, due = self._forecast.advance(ids)
         if self._site > 0:
             *_, post = (self.mailbox.take(0, BATCH) for _ in range(num_skipped + 1))
             return unpack_batch(post.arrays, self._shapes)
+        is_last_round = self._step + len(ids) == self._study.num_steps
+        self._unsent += due[:-1] if is_last_round else due
         if ids[0] in self._unsent:
             self._ahead = deque([self._post_shards(self._unsent.pop(0))])
         return self._ahead.popleft()
@@ -99,7 +106,9 @@ class SiteStageDuties(StageDuties):
         if self._site == 0:
             if self._study.is_evaluated(self._step + 1):
                 self.read_held_out()
-            self._ahead.extend(map(self._post_shards, self._unsent))
+            count = max(BYTES_AHEAD // self._study.batch_bytes, 2)
+            self._ahead.extend(map(self._post_shards, self._unsent[:count]))
+            del self._unsent[:count]
 
     def read_held_out(self) -> Batch:
         """Returns the held-out examples, which site 0 posts at the first call."""

@@ -51,6 +51,10 @@ class StageGuard(GuardedLink[StageStudy]):
                 takes = message.arrays or given.receives_state or given.catches_up
                 require(not takes, "the use of a foreign model")
                 require(not given.sends_state, "this site's uncompressed state")
+                # Site 0 sends a round's batches once, so they must stay as they are.
+                rest = () if given.restores else self._instruction.shard_ids[1:]
+                is_rest = given.shard_ids == (rest or given.shard_ids)
+                require(is_rest or given.ends_run, "a step on other examples")
                 self._check_round(given)
                 self._end, self._may_advance = step + 1, False
                 self._awaited = rounds.Train, rounds.Post, rounds.Results

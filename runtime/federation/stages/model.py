@@ -15,11 +15,13 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.actors.messages import DTYPES, Array
+from diamond.runtime.actors.messages import DTYPES
+from diamond.runtime.actors.rounds.witnesses import take_means
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.disclosure import list_sent_norms
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL
 from diamond.runtime.federation.stages.study import NamedLayouts, StageModel, StageStudy
 from diamond.runtime.federation.study import count_bytes
@@ -28,13 +30,6 @@ from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
 
 def _count_part(part: NamedLayouts) -> int:
     return count_bytes([*part.values()])
-
-
-def _average(replicas: Sequence[Array]) -> Array:
-    """Returns the mean of an array's replicas, rounded as `read_weights` rounds it."""
-    if len(replicas) == 1:
-        return replicas[0]
-    return np.asarray(np.mean(replicas, axis=0, dtype=np.float64), replicas[0].dtype)
 
 
 def hand_over_stages(study: StageStudy, handover: Handover, run: RunDirectory) -> None:
@@ -52,7 +47,8 @@ def _save_model(study: StageStudy, handover: Handover, run: RunDirectory) -> Non
             shapes[name] = np.broadcast_to(np.zeros((), DTYPES[dtype]), shape)
     store = StreamedStore(run.checkpoints, _iter_arrays(study, handover, models))
     store.best_step = handover.step
-    store.save(handover.step, shapes, study.job.store.meta | {DISCLOSURES: IN_GENERAL})
+    sent = [*IN_GENERAL, *list_sent_norms(study.session.scheme, ()).values()]
+    store.save(handover.step, shapes, study.job.store.meta | {DISCLOSURES: sent})
     # A later model is from a run with other settings, and would hide this one.
     store.discard_after(handover.step)
     run.write_inputs(handover.read_inputs(), study.session.model_files)
@@ -70,13 +66,10 @@ def _iter_arrays(
     gauge = Gauge("collecting the model", fetched, reception.note)
     for stage, model in enumerate(models):
         sites = study.list_suppliers(stage)
-        label = f"site{'s' * (len(sites) > 1)} {reception.label(*sites)}"
-        reception.note(f"training has ended; fetching from {label}")
         for index, part in enumerate(model.parts):
             copies = [handover.fetch([x], [*part.values()], index)[1] for x in sites]
             gauge.add(_count_part(part))
-            for name, *replicas in zip(part, *copies, strict=True):
-                yield name, _average(replicas)
+            yield from zip(part, take_means(copies), strict=True)
             spool.reserved_bytes -= _count_part(part)
         if model.frozen:
             arrays = leaves.to_arrays(study.init(stage))

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
@@ -107,6 +108,7 @@ class StageStudy(BaseStudy):
         job: The model without its pipeline, and where it is cut.
         description: The result of `describe_data`.
         shard_shapes: The shapes of one replica's share of a batch.
+        batch_bytes: The size of a whole batch, before it is packed.
         get_program: Returns the program of a stage, which is compiled on first use.
         get_exchanges: Returns what a stage exchanges with its replicas.
         timetable: The posts between the stages.
@@ -122,6 +124,7 @@ class StageStudy(BaseStudy):
         self.num_sites = hosted.num_hosts
         self.step_examples = session.step_examples // self.num_replicas
         self.shard_shapes = resize_batch(session.step_shapes, self.num_replicas, 1)
+        self.batch_bytes = count_tree_bytes(session.step_shapes)
 
         @cache
         def get_program(stage: int) -> StageProgram:
@@ -144,8 +147,7 @@ class StageStudy(BaseStudy):
 
     def ends_round(self, step: int) -> bool:
         """Also ends a round whose batches would take too much of a site's memory."""
-        size = count_bytes([(x.dtype, x.shape) for x in self.shard_shapes.values()])
-        max_length = max(batches.MAX_BYTES // size, 1)
+        max_length = max(batches.MAX_BYTES // self.batch_bytes, 1)
         return self.job.ends_round(step) or (step + 1) % max_length == 0
 
     def make_allowance(self, site: int) -> Allowance:

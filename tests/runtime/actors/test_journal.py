@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.journal import (
-    LOG_INTERVAL_STEPS,
-    open_journal,
+    Journal,
     read_events,
 )
+from diamond.runtime.actors.loss_window import LOG_INTERVAL_STEPS
 from diamond.runtime.cli.commands.status import status
 from diamond.runtime.console.progress import NoProgress, ProgressLines
 from diamond.runtime.monitoring.status import read_status
@@ -28,10 +28,11 @@ from tests.helpers.islands import write_scheme
 def test_throughput_needs_no_batch_setting_in_the_scheme(tmp_path, monkeypatch):
     clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 100.0)
     monkeypatch.setattr("diamond.runtime.actors.journal.time", clock)
+    monkeypatch.setattr("diamond.runtime.actors.loss_window.time", clock)
     scheme, _ = load_text(write_scheme("consistency = synchronous"))
     run = RunDirectory(tmp_path)
     losses = [[1.0] * LOG_INTERVAL_STEPS] * 4
-    with open_journal(
+    with Journal(
         run, replace(scheme, data=None), 32, NoProgress(), rate_at=float
     ) as journal:
         clock.monotonic = lambda: 104.0
@@ -52,7 +53,7 @@ def test_a_backup_by_hard_links_stays_as_it_was(scheme, tmp_path):
     log.write_text(before)
     backup.hardlink_to(log)
     run = RunDirectory(tmp_path)
-    with open_journal(run, scheme, 32, NoProgress()) as journal:
+    with Journal(run, scheme, 32, NoProgress()) as journal:
         journal.log_event("saved", step=4)
     assert backup.read_text() == before
     # The line that a crash has torn does not swallow the next one.
@@ -64,7 +65,7 @@ def test_metrics_resume_where_training_does(scheme, tmp_path, start, kept):
     run = RunDirectory(tmp_path)
     records = [{"step": step, "loss": 1.0} for step in (4, 8, 12)]
     run.metrics.write_text("".join(json.dumps(record) + "\n" for record in records))
-    with open_journal(run, scheme, 32, NoProgress(), resume_step=8) as journal:
+    with Journal(run, scheme, 32, NoProgress(), resume_step=8) as journal:
         journal.log_event("begun", step=start, steps=16, places=[0])
     assert [record["step"] for record in read_records(run.metrics)] == kept
 
@@ -77,7 +78,7 @@ def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
 
     with (
         open_run(folder, "study") as run,
-        open_journal(run, scheme, 32, NoProgress()) as journal,
+        Journal(run, scheme, 32, NoProgress()) as journal,
     ):
         journal.log_event("started")
         journal.log_event("begun", step=0, steps=16, places=[0, 1, 2])
@@ -96,7 +97,7 @@ def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
         (2, "present", 0, 0, None),
         (3, "awaited", None, 0, None),
     ]
-    with open_journal(run, scheme, 32, NoProgress()) as journal:
+    with Journal(run, scheme, 32, NoProgress()) as journal:
         journal.log_event("started")
     [shown] = json.loads(show("--format", "json"))
     assert shown["checkpoint"] == 4
@@ -106,7 +107,7 @@ def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
 def test_status_has_the_step_that_is_not_yet_among_the_metrics(scheme, tmp_path):
     with (
         open_run(tmp_path, "study") as run,
-        open_journal(run, scheme, 32, NoProgress()) as journal,
+        Journal(run, scheme, 32, NoProgress()) as journal,
     ):
         for event, step in (("begun", 0), ("met", 3), ("begun", 2), ("met", 4)):
             begun = {"steps": 16, "places": [0, 1, 2, 3]}
@@ -121,7 +122,7 @@ def test_a_pipeline_shows_each_loss_until_there_is_a_mean(tmp_path, monkeypatch)
     monkeypatch.setattr("diamond.runtime.console.progress.LINE_INTERVAL_SECONDS", 0)
     hosted = find_hosted_pipeline(load_text(stages.write_scheme(tmp_path))[0])
     run, progress = RunDirectory(tmp_path), ProgressLines(shown := io.StringIO())
-    with open_journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:
+    with Journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:
         journal.log_event("begun", step=4, steps=20, places=[0, 1])
         for step in range(5, 16):
             journal.log_event("met", step=step, losses=[[step / 10]])
@@ -133,9 +134,10 @@ def test_a_pipeline_shows_each_loss_until_there_is_a_mean(tmp_path, monkeypatch)
 def test_a_pipeline_shows_its_start_without_logging_or_timing_it(tmp_path, monkeypatch):
     clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 0.0)
     monkeypatch.setattr("diamond.runtime.actors.journal.time", clock)
+    monkeypatch.setattr("diamond.runtime.actors.loss_window.time", clock)
     hosted = find_hosted_pipeline(load_text(stages.write_scheme(tmp_path))[0])
     run, progress = RunDirectory(tmp_path), ProgressLines(shown := io.StringIO())
-    with open_journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:
+    with Journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:
         journal.log_event("begun", step=0, steps=1, places=[0, 1])
         clock.monotonic = lambda: 100.0
         journal.log_event("measured", step=0, metrics={"loss": 6.5})

@@ -69,7 +69,7 @@ def test_a_team_waits_for_the_other_only_at_an_exchange():
     assert pass_step(teams, 2, 3) == []
     for step in (1, 2, 3):
         pass_step(teams, 0, 1)
-        assert events[-1][1]["step"] == step
+        assert events[-1][1]["step"] == teams.step == step
     # The next round is dealt before the first stage has finished this one.
     replies = teams.receive(1, Passed(), 0)
     assert [x.instruction.shard_ids[0] for _, x in replies] == [8, 8, 9, 9]

@@ -9,6 +9,7 @@ import diamond
 from diamond.runtime.actors.rounds import replica
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.rounds.protocol import Rollback
+from diamond.runtime.training.profiler import Profiler
 
 
 def test_a_state_is_freed_without_a_collection(monkeypatch):
@@ -25,3 +26,11 @@ def test_a_state_is_freed_without_a_collection(monkeypatch):
     with pytest.raises(ConnectionError):
         RoundMember(open_stepper, session.scheme.train).run(link)
     assert [reference() for reference in references] == [None, None]
+
+
+def test_a_profiler_does_not_hold_the_state_during_its_step():
+    state = set()
+    reference = weakref.ref(state)
+    with Profiler().record_step(state):
+        del state
+        assert reference() is None

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.dsl.support import check_branch_support
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints import orbax_writer
 from diamond.runtime.failures import SetupError
@@ -61,9 +62,9 @@ def test_a_site_with_many_kept_checkpoints_is_still_admitted():
 
 def test_a_branch_cannot_spend_a_budget_twice():
     scheme, *_ = load_text(write_scheme(""))
-    branches.check_branch(scheme)
+    check_branch_support(scheme, "serve", SetupError)
     with pytest.raises(SetupError, match="records what it has spent"):
-        branches.check_branch(scheme, has_policy=True)
+        check_branch_support(scheme, "serve", SetupError, has_policy=True)
 
 
 def move_on(study, name):

@@ -77,7 +77,7 @@ def make_tokens(vocabulary, seed=0):
     return {"x": tokens[:, :-1].astype(np.int32), "y": tokens[:, 1:].astype(np.int32)}
 
 
-def make_study(num_replicas=1, every=1):
+def make_study(num_replicas=1, every=1, batch_bytes=512):
     """Returns what the guards read of a study of two stages and four steps.
 
     Any replicas exchange `UPDATE` twice in each step.
@@ -95,6 +95,7 @@ def make_study(num_replicas=1, every=1):
         timetable=Timetable({}, STEP, {}),
         get_exchanges=lambda stage: StageExchanges(program, 4),
         shard_shapes=SHAPES,
+        batch_bytes=batch_bytes,
         num_stages=2,
         num_replicas=num_replicas,
         num_sites=2 * num_replicas,
@@ -160,10 +161,18 @@ def test_a_wrong_description_of_the_data_is_refused(change, reason):
 
 
 @pytest.mark.parametrize(
-    ("every", "num_ahead"), [(1, [0, 1, 1, 1]), (2, [0, 2, 1, 1]), (3, [0, 3, 2, 1])]
+    ("every", "size", "num_ahead"),
+    [
+        (1, 1, [0, 1, 1, 1]),
+        (2, 1, [0, 2, 1, 1]),
+        (3, 1, [0, 3, 2, 1]),
+        (3, 2**21, [0, 2, 2, 1]),
+    ],
 )
-def test_a_rounds_batches_are_sent_ahead_and_a_skipped_one_is_dropped(every, num_ahead):
-    queue, study = deque(), make_study(every=every)
+def test_a_rounds_batches_are_sent_ahead_and_a_skipped_one_is_dropped(
+    every, size, num_ahead
+):
+    queue, study = deque(), make_study(every=every, batch_bytes=size)
     study.is_evaluated = lambda step: False
 
     def open_duties(site):
@@ -193,9 +202,9 @@ def test_a_rounds_batches_are_sent_ahead_and_a_skipped_one_is_dropped(every, num
     assert not queue
 
 
-def receive_at_last_stage(messages, num_replicas=1):
+def receive_at_last_stage(messages, num_replicas=1, study=None):
     """Passes messages through the last site's guard. Dones and updates are its own."""
-    own, study = Passed | Done | Contribute, make_study(num_replicas)
+    own, study = Passed | Done | Contribute, study or make_study(num_replicas)
     queue = deque(x for x in messages if not isinstance(x, own))
     link = SimpleNamespace(send=lambda message: None, receive=queue.popleft)
     guard = StageGuard(link, study, study.num_sites - 1, lambda: [[2, "a"]])
@@ -258,6 +267,25 @@ def test_a_site_of_the_second_replica_refuses_the_last_of_these_messages(message
     receive_at_last_stage(messages[:-1], num_replicas=2)
     with pytest.raises(PolicyError):
         receive_at_last_stage(messages, num_replicas=2)
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [Train(replace(START, step=2, shard_ids=(1, 3)))],
+        [
+            Train(replace(START, shard_ids=(0, 2))),
+            Passed(),
+            Train(replace(NEXT, shard_ids=(3,))),
+        ],
+    ],
+)
+def test_skipped_batches_neither_go_back_nor_change_within_a_round(messages):
+    study = make_study(every=2)
+    study.skips_batches = True
+    receive_at_last_stage(messages[:-1], study=study)
+    with pytest.raises(PolicyError, match="other examples"):
+        receive_at_last_stage(messages, study=study)
 
 
 def test_a_site_repeats_an_evaluation_that_a_loss_has_cut_short():
