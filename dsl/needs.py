@@ -78,7 +78,7 @@ class Option(Enum):
     CHANGE = "`--change`"
     BRANCH = "`--branch-from`"
     PRIVATE_BRANCH = "`--branch-from` under `privacy` or a `policy`"
-    MASKED_BRANCH = "`--branch-from` under masks, or in learning by sums"
+    MASKED_BRANCH = "`--branch-from` under masks or learning by sums"
     PROFILE = "`--profile`"
     TENSORBOARD = "`--tensorboard`"
     RESIZE = "`--resize`"

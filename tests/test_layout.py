@@ -93,6 +93,12 @@ ROOMS = {
         "editor",
         "cli",
     ),
+    "runtime/federation": (
+        *("network", "protocol", "record", "changes", "results", "robust"),
+        *("summaries", "base_copies", "pieces", "backlog", "relay", "link_bytes"),
+        *("study", "inputs", "growth", "model_store", "branches", "expectations"),
+        *("model_transfer", "masks", "stages", "disclosure", "site", "coordinator"),
+    ),
 }
 MOST_LINES_OF_CODE = 335
 MOST_FILES = 25
@@ -156,9 +162,9 @@ def test_no_arrow_points_back_inside_a_folder(name):
         room = path.relative_to(ROOT / name).parts[0].removesuffix(".py")
         allowed = order[: order.index(room) + 1] if room in order else order
         for module in modules_of(path):
-            parts = module.split(".")
-            if parts[:2] == ["diamond", name] and len(parts) > 2:
-                assert parts[2] in allowed, f"{path} imports {module}"
+            inside = module.removeprefix(f"diamond.{name.replace('/', '.')}.")
+            if inside != module:
+                assert inside.split(".")[0] in allowed, f"{path} imports {module}"
 
 
 def test_no_files_import_each_other_in_a_circle():

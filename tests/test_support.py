@@ -394,6 +394,11 @@ def test_the_refusal_of_an_option_reaches_the_user(call, monkeypatch, option, ru
         FILE.write_text(adapt(write_transformer(data=SPLIT_TEXT), runner))
         Path("policy.diamond").write_text("policy { every = 1 }")
     words = ARGUMENTS.get(option, option.value.strip("`"))
+    if option in (Option.PRIVATE_BRANCH, Option.MASKED_BRANCH):
+        need = Need.POLICY if option is Option.PRIVATE_BRANCH else Need.MASKS
+        FILE.write_text(SCHEMES[need])
+        command = write_command(runner)
+        words = "--branch-from other/checkpoints/step-00000002"
     code, out, message = call(f"{command} {words.format(hosts=count_hosts(runner))}")
     assert (code, out) == (2, ""), message
     return assert_refusal(message, option, runner)

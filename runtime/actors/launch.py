@@ -23,10 +23,7 @@ from diamond.runtime.actors.event_loop import run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
-from diamond.runtime.actors.stages.job import (
-    StageJob,
-    describe_stages,
-)
+from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.homes import open_origin
 from diamond.runtime.assembly.preflight import check_sites, preflight

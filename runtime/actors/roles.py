@@ -135,11 +135,12 @@ def run_member(
         return
     host = stages.ask_for_host(link)
     profiler.subdirectory = job.hosted.label(host).replace(" ", "-")
-    program, inbox = stages.compile_stage(job, host, devices), ReadAheadLink(link)
+    program = job.make_program(devices, host % len(job.parts))
+    stages.warm_up_stage(job, program)
+    inbox = ReadAheadLink(link)
     duties = partial(SharedStageDuties, job, program)
-    stages.make_stage_member(job, host, duties, profiler).run(
-        watch(inbox), inbox.has_message
-    )
+    member = stages.make_stage_member(job, host, duties, profiler)
+    member.run(watch(inbox), inbox.has_message)
 
 
 def compile_member(

@@ -97,7 +97,9 @@ def run_session(
         )
     with fail_together(peers) if branch_from else contextlib.nullcontext():
         if branch_from:
-            check_branch_support(scheme, "mesh", failures.SetupError, bool(policies))
+            check_branch_support(
+                scheme, session.engine, failures.SetupError, bool(policies)
+            )
     if may_resize:
         check_partition(scheme)
     if peers.num_processes > 1:

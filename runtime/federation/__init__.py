@@ -16,12 +16,16 @@ stages:
    It also compares any pretrained model with the coordinator's (`base_copies.py`).
 3. The sites describe their data (`summaries.py`), and all plan the study (`study.py`).
 4. In each round, the sites train and exchange their updates through the coordinator
-   (`relay.py`, `pieces.py`), which accepts only what `expectations.py` predicts.
-5. The result (`results.py`) and the final model (`model_store.py`) reach everybody.
+   (`relay.py`, `pieces.py`, `backlog.py`), which accepts only what `expectations.py`
+   predicts.
+5. The result (`results.py`) and the final model (`model_store.py`, `inputs.py`) reach
+   everybody.
 
-`site/` and `coordinator/` hold what only one end does, and `masks/` hides each site's
-values from the coordinator. In `stages/`, the sites are the stages of a pipeline, and
-not replicas. `record.py` keeps what must survive a restart. `robust.py`
-refuses settings that would undermine a robust mean, and `link_bytes.py` estimates a
-site's traffic.
+`site/` and `coordinator/` hold what only one end does, and all else is below both.
+`masks/` hides each site's values from the coordinator, and `stages/` plans a study
+whose sites are the stages of a pipeline. `record.py` keeps what must survive a restart.
+`changes.py` decides what happens when a site returns with other data, `growth.py` when
+the run gets more sites or other settings, and `branches.py` when it starts from another
+run. `robust.py` refuses settings that would undermine a robust mean, and
+`link_bytes.py` estimates a site's traffic.
 """

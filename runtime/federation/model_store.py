@@ -22,7 +22,7 @@ from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.federation.coordinator.growth import check_changes, resize_meta
+from diamond.runtime.federation.growth import check_changes, resize_meta
 from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import ARCHIVED, DISCLOSURES, RunDirectory
 from diamond.runtime.system.notes import NoteFn

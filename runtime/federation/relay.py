@@ -21,7 +21,7 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.federation.coordinator.backlog import Backlog
+from diamond.runtime.federation.backlog import Backlog
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import Piece, require
 

@@ -9,9 +9,9 @@ scheme calls for.
 import hashlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -190,6 +190,7 @@ class BaseStudy(ABC):
         num_sites: The number of replicas, or of the stages of all replicas.
         num_replicas: The number of whole models.
         num_stages: The sites of one replica. Site i holds stage `i % num_stages`.
+        make_round_config: Returns the coordinator's settings, given `--min-sites`.
         num_steps: Length of the run.
         step_examples: Number of examples that a site trains on in a step.
         known_tokenizer: At a site, the digest of the coordinator's tokenizer, if any.
@@ -199,6 +200,7 @@ class BaseStudy(ABC):
     num_sites: int
     num_replicas: int
     num_stages = 1
+    make_round_config: Callable[[int], RoundConfig]
     num_steps: int
     step_examples: int
     known_tokenizer: str | None = None
@@ -222,10 +224,6 @@ class BaseStudy(ABC):
     @abstractmethod
     def start_sketch(self) -> list[float]:
         """The result of `sketch_arrays` that identifies the initial weights."""
-
-    @abstractmethod
-    def make_round_config(self, min_sites: int) -> RoundConfig:
-        """Returns the settings of the coordinator."""
 
     @abstractmethod
     def ends_round(self, step: int) -> bool:
@@ -267,6 +265,7 @@ class Study(BaseStudy):
         scheme, task = session.scheme, session.logged_task
         self.num_sites = self.num_replicas = scheme.mesh[0].size
         self.num_steps = scheme.train.steps
+        self.make_round_config = partial(make_round_config, scheme)
         shapes = session.step_shapes
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
@@ -282,10 +281,6 @@ class Study(BaseStudy):
     def ends_round(self, step: int) -> bool:
         """Returns whether the sites exchange in a zero-based step."""
         return self.island.has_collectives(step)
-
-    def make_round_config(self, min_sites: int) -> RoundConfig:
-        """Returns the settings of the scheme's outermost axis."""
-        return make_round_config(self.session.scheme, min_sites)
 
     def is_round_end(self, step: int) -> bool:
         """Returns whether one round ends and the next begins after `step` steps."""

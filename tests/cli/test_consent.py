@@ -20,6 +20,7 @@ from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation.disclosure import describe_study
+from diamond.runtime.federation.inputs import read_tokenizer
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import DeclinedError, Piece
@@ -27,7 +28,6 @@ from diamond.runtime.federation.record import SiteFile, read_site_file
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
 from diamond.runtime.federation.site.consent import Earlier, describe_news, list_names
-from diamond.runtime.federation.site.farewell import read_tokenizer
 from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run

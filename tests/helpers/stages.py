@@ -16,8 +16,8 @@ from diamond.runtime.actors.roles import make_coordinator
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.member import (
     ask_for_host,
-    compile_stage,
     make_stage_member,
+    warm_up_stage,
 )
 from diamond.runtime.actors.stages.saving import SharedStageDuties
 from diamond.runtime.assembly.session import open_joined_session, open_session
@@ -77,7 +77,10 @@ def compile_stages(text, root, model=None):
     check_stages(hosted)
     session = open_joined_session(hosted, root, user_parts=UserParts(model=model))
     job = StageJob(hosted, session, RunDirectory(Path("no")))
-    return job, [compile_stage(job, i, jax.devices()) for i in range(len(job.parts))]
+    programs = [job.make_program(jax.devices(), i) for i in range(len(job.parts))]
+    for program in programs:
+        warm_up_stage(job, program)
+    return job, programs
 
 
 def run_stage(job, programs, link):

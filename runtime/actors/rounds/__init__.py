@@ -3,9 +3,11 @@
 Start reading at `protocol.py`, which defines the terms and lists the messages. A round
 has these steps:
 
-1. `coordinator.py` sends each member an instruction with the batch shards to train on.
-2. `member.py` first restores, shares, saves or evaluates its state as instructed
-   (`duties.py`, `state_transfer.py`), and then takes its local steps.
+1. `coordinator.py` sends each replica an instruction with the batch shards to train on.
+   `teams.py` passes it on to the replica's hosts, and to stages through `pacer.py`.
+2. `member.py` takes it from its `inbox.py`. It restores, shares, saves or evaluates its
+   state as instructed (`duties.py`, `state_transfer.py`), and then takes its local
+   steps: those of `replica.py`, or those of `../stages/`, which post over `routes.py`.
 3. The members send the operands of their collectives, and get the results. Meanwhile
    `run_ahead.py` may begin the next round, and `stragglers.py` decides how long a
    quorum waits for slow members.

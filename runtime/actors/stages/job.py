@@ -6,12 +6,14 @@ a member allocates anything, and only its own stage.
 
 import functools
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import jax
 import numpy as np
 
 from diamond.compiler.islands.stages.cut import StagePart, cut_model, find_holders
+from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.islands.stages.traffic import count_stage_bytes
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.legality.finding import format_names
@@ -57,6 +59,12 @@ class StageJob(Job):
         """
         with wrap_value_errors():
             return cut_model(self.hosted, self.session.task, self.session.step_shapes)
+
+    def make_program(self, devices: Sequence[jax.Device], stage: int) -> StageProgram:
+        """Returns a stage's uncompiled program, or raises `InvalidSchemeError`."""
+        task, shapes = self.session.task, self.session.step_shapes
+        with wrap_value_errors():
+            return StageProgram(self.hosted, task, shapes, self.parts[stage], devices)
 
     @property
     def shows_start(self) -> bool:

@@ -1,6 +1,6 @@
 """Prepares a member to be one stage of a pipeline."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import jax
 
@@ -29,25 +29,12 @@ def ask_for_host(link: Link) -> int:
     return message.host
 
 
-def compile_stage(
-    job: StageJob, host: int, devices: Sequence[jax.Device]
-) -> StageProgram:
-    """Compiles a host's stage ahead of time, so that its first step delays nobody.
+def warm_up_stage(job: StageJob, program: StageProgram) -> None:
+    """Compiles a stage's program by running it, so that its first step delays nobody.
 
     Raises:
         InvalidSchemeError: If the stage cannot be compiled for this model.
     """
-    session, part = job.session, job.parts[host % len(job.parts)]
-    with wrap_value_errors():
-        program = StageProgram(
-            job.hosted, session.task, session.step_shapes, part, devices
-        )
-    warm_up_stage(job, program)
-    return program
-
-
-def warm_up_stage(job: StageJob, program: StageProgram) -> None:
-    """Compiles a stage's program by running it, or raises `InvalidSchemeError`."""
     own = program.island.program
     with wrap_value_errors():
         limit_kept_memory(sum(x.elements for x in find_frozen_tensors(own.plan)))

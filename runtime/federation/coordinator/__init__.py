@@ -5,14 +5,13 @@ Start reading at `serve_sites` in `serve.py`, which takes a run through these st
 1. `reception.py` greets each site, and checks and decodes all its messages. `guest.py`
    has the state of one connection. `questions.py` gathers the descriptions of the
    sites' data, and `doubts.py` warns of what may be wrong with their tables.
-2. `transport.py` connects the sites to the `RoundCoordinator` of `actors/rounds/`,
-   which leads the rounds. `backlog.py` holds the uploads of the faster sites, and
+2. `transport.py` connects the sites to the coordinator of `actors/rounds/`, and its
+   three subclasses carry what replicas, masked sites and stages send each other.
    `mean_log.py` keeps the latest means, from which a returning site catches up.
    `evaluations.py` averages the sites' metrics, and `checkpoint_timer.py` says when
    they save if the scheme does not.
-3. `handover.py` obtains the final model from a site, and gives it to those without it.
+3. `handover.py` fetches from the sites what `final_model.py` needs, and lets them go.
 
-`serving.py` puts the classes of `../stages/` in their place if the sites are stages.
-`changes.py` decides what happens when a site returns with other data, and `growth.py`
-when the run gets more sites. `roster.py` publishes which sites are connected.
+`serving.py` chooses once between what replicas and stages need, such as
+`stage_questions.py`. `roster.py` publishes which sites are connected.
 """

@@ -5,11 +5,7 @@ from typing import Any
 
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.expectations import (
-    Expectations,
-    Expected,
-    accept_any,
-)
+from diamond.runtime.federation.expectations import Expectations, Expected, accept_any
 
 _EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
 

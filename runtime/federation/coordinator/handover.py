@@ -3,7 +3,7 @@
 The coordinator does not train, and has no copy of the model until the end. It tells
 each site the result, and the site says whether it has saved the final step. The model
 is then fetched from those that have, also if `diamondc serve` is started again on the
-finished run. `replica_model.py` and `stages/model.py` say which arrays come from whom.
+finished run. `final_model.py` says which arrays come from whom.
 """
 
 import contextlib

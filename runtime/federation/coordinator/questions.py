@@ -26,15 +26,10 @@ from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.data.sites.encodings import has_scans
 from diamond.runtime.data.sites.flow import FLOW
 from diamond.runtime.data.sites.summaries import combine
-from diamond.runtime.federation import protocol, summaries
-from diamond.runtime.federation.coordinator import changes
+from diamond.runtime.federation import changes, protocol, summaries
 from diamond.runtime.federation.coordinator.doubts import DoubtLog
 from diamond.runtime.federation.coordinator.guest import Guest
-from diamond.runtime.federation.expectations import (
-    EXPECT_READY,
-    Expected,
-    accept_any,
-)
+from diamond.runtime.federation.expectations import EXPECT_READY, Expected, accept_any
 from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.record import Record

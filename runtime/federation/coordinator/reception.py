@@ -16,25 +16,33 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
+from diamond.runtime.actors.rounds.protocol import Contribute, Post
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.base_copies import BaseDigests
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
-from diamond.runtime.federation.expectations import (
-    check_finite,
-)
+from diamond.runtime.federation.expectations import check_finite
+from diamond.runtime.federation.inputs import digest_tokenizer
 from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import CLOSED, Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.record import Record
-from diamond.runtime.federation.site.farewell import digest_tokenizer
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.hub.imported.folder import Listing
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.sites import label_sites
+
+
+def check_numbers(message: Message) -> None:
+    """Checks the numbers of all messages but those from one stage to another."""
+    # A NaN must travel on to the last stage, which finds it in the loss. An update for
+    # the other replicas may be on its way before that has happened. A whole replica
+    # sends its updates as pieces, which are checked.
+    if not isinstance(message, Post | Contribute):
+        check_finite(message)
 
 
 class Reception:
@@ -49,9 +57,9 @@ class Reception:
         num_to_start: The fewest sites with which the run may start, once it has waited
             for the others.
         note: Receives messages for the user.
+        questions_class: Gathers the descriptions of the sites' data.
 
     Attributes:
-        questions_class: Gathers the descriptions of the sites' data.
         hub: The listening port. The caller sets it afterwards, because a hub can only
             be created with this object's `check`.
         listing: The size and digest of each file of an imported model, which sites may
@@ -65,7 +73,6 @@ class Reception:
             coordinator's user, and other sites do not learn them.
     """
 
-    questions_class: type[Questions] = Questions
     hub: Hub
     model_folder: Path
     listing: Listing
@@ -81,6 +88,7 @@ class Reception:
         num_sites: int,
         num_to_start: int,
         note: Callable[[str], None],
+        questions_class: type[Questions] = Questions,
     ) -> None:
         self.record, self.run_dir, self._plugins = record, run_dir, dict(plugins)
         self.num_to_start = num_to_start
@@ -92,7 +100,7 @@ class Reception:
         )
         self.guests: dict[int, Guest] = {}
         sizes = num_sites, num_to_start
-        self._questions = self.questions_class(
+        self._questions = questions_class(
             scheme, record, run_dir, *sizes, note, self.guests, self.drop
         )
         self._lock, self._closed = threading.Lock(), deque[int](maxlen=1024)
@@ -147,16 +155,11 @@ class Reception:
             return None
         try:
             message = to_typed(content, self._kinds)
-            self.check_numbers(message)
+            check_numbers(message)
             return None if self._handle(guest, message) else (guest, message)
         except ValueError as error:
             self.drop(guest, str(error))
             return None
-
-    @staticmethod
-    def check_numbers(message: Message) -> None:
-        """Raises `ValueError` if a message has a NaN, an infinity or a huge number."""
-        check_finite(message)
 
     def save_record(self) -> None:
         """Saves `record`, or raises `SetupError`."""

@@ -29,8 +29,7 @@ from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
-from diamond.runtime.federation.coordinator.changes import RestartError
-from diamond.runtime.federation.coordinator.growth import plan_served_start
+from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.roster import Roster
@@ -39,6 +38,8 @@ from diamond.runtime.federation.coordinator.serving import (
     choose_serving,
     recall_hosts,
 )
+from diamond.runtime.federation.growth import plan_served_start
+from diamond.runtime.federation.inputs import read_tokenizer
 from diamond.runtime.federation.network.addresses import (
     parse_address,
     resolve_listen_address,
@@ -51,7 +52,6 @@ from diamond.runtime.federation.results import (
     encode_result,
     explain_missing_model,
 )
-from diamond.runtime.federation.site.farewell import read_tokenizer
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.storage.masks import mark_masked
@@ -169,7 +169,7 @@ def _serve(
         )
         record.write(run.path)
         mark_masked(run.path, is_masked(scheme))
-        reception = serving.reception_class(
+        reception = Reception(
             scheme,
             record,
             run.path,
@@ -177,6 +177,7 @@ def _serve(
             num_sites,
             num_to_start,
             progress.note,
+            serving.questions_class,
         )
         reception.model_folder, reception.listing = options.root / folder, listing
         reception.tokenizer = read_tokenizer(scheme, options.root)

@@ -1,7 +1,7 @@
 """Has all that a coordinator does differently for replicas and for stages.
 
 The sites of a run are either replicas of the whole model, or the stages of a pipeline.
-`choose_serving` tells which, once. `serve.py` then takes its reception, its study, its
+`choose_serving` tells which, once. `serve.py` then takes its questions, its study, its
 transport and its handover from the result, and treats both kinds of run alike.
 """
 
@@ -22,19 +22,19 @@ from diamond.runtime.assembly.preflight import preflight
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.old_formats import find_rules
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.federation.coordinator.growth import add_sites
+from diamond.runtime.federation.coordinator import final_model
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.masked_transport import MaskedTransport
+from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.coordinator.reception import Reception
-from diamond.runtime.federation.coordinator.replica_model import hand_over_replica
-from diamond.runtime.federation.coordinator.replicas import ReplicaTransport
+from diamond.runtime.federation.coordinator.replica_transport import ReplicaTransport
+from diamond.runtime.federation.coordinator.stage_questions import StageQuestions
+from diamond.runtime.federation.coordinator.stage_transport import StageTransport
 from diamond.runtime.federation.coordinator.transport import SiteTransport
-from diamond.runtime.federation.masks.transport import MaskedTransport
+from diamond.runtime.federation.growth import add_sites
 from diamond.runtime.federation.protocol import SUMMARY
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.stages.model import hand_over_stages
-from diamond.runtime.federation.stages.reception import StageReception
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
-from diamond.runtime.federation.stages.transport import StageTransport
 from diamond.runtime.federation.study import (
     Study,
     StudyT,
@@ -70,7 +70,7 @@ class Serving(ABC, Generic[StudyT]):
         num_sites: The number of sites.
         hosted: The pipeline whose stages the sites are, if they are stages.
         recorded_hosts: The value of `Record.hosts`.
-        reception_class: Receives the sites up to the point where they are ready.
+        questions_class: Gathers the descriptions of the sites' data.
         open_transport: Returns what carries the messages of training between the sites.
         hand_over: Obtains the final model, once training has ended.
     """
@@ -79,7 +79,7 @@ class Serving(ABC, Generic[StudyT]):
     num_sites: int
     hosted: HostedPipeline | None = None
     recorded_hosts: int | None = None
-    reception_class: type[Reception] = Reception
+    questions_class: type[Questions] = Questions
     open_transport: Callable[[StudyT, Reception, int, float], SiteTransport[Any, Any]]
     hand_over: Callable[[StudyT, Handover, RunDirectory], None]
 
@@ -118,7 +118,7 @@ class ReplicaServing(Serving[Study]):
     def __init__(self, scheme: Scheme) -> None:
         self.scheme, self.num_sites = scheme, scheme.mesh[0].size
         self.open_transport = MaskedTransport if is_masked(scheme) else ReplicaTransport
-        self.hand_over = hand_over_replica
+        self.hand_over = final_model.hand_over_replica
 
     def describe_roles(self) -> str | None:
         """Says how to get a site for each stage, if the scheme would allow that."""
@@ -182,12 +182,13 @@ class ReplicaServing(Serving[Study]):
 class StageServing(Serving[StageStudy]):
     """Serves sites that each train one stage of a pipeline."""
 
-    reception_class = StageReception
+    questions_class = StageQuestions
 
     def __init__(self, hosted: HostedPipeline) -> None:
         self.hosted: HostedPipeline = hosted
         self.scheme, self.num_sites = hosted.scheme, hosted.num_hosts
-        self.open_transport, self.hand_over = StageTransport, hand_over_stages
+        self.open_transport = StageTransport
+        self.hand_over = final_model.hand_over_stages
         self.recorded_hosts = hosted.num_hosts if len(hosted.axes) > 1 else None
 
     def describe_roles(self) -> str | None:

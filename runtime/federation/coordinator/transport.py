@@ -7,8 +7,8 @@ scheme calls for, and predicts each site's answers. It also keeps the record of 
 checkpoints, since each site saves on its own disk. A site that fails or sends nonsense
 counts as a lost member, and does not end the run.
 
-Subclasses add what sites send each other: the pieces of exchanges in `replicas.py`, and
-the posts of a pipeline in `stages/transport.py`.
+Subclasses add what sites send each other: `replica_transport.py` has the pieces of
+exchanges, and `stage_transport.py` the posts of a pipeline.
 
 A *history* is a random name that is drawn whenever training starts or resumes, and
 tells apart checkpoints of the same step.
@@ -20,7 +20,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from diamond.runtime.actors.coordination import LogEventFn
 from diamond.runtime.actors.messages import Message
@@ -34,9 +34,7 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.checkpoint_timer import CheckpointTimer
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
-from diamond.runtime.federation.expectations import (
-    expect_non_finite,
-)
+from diamond.runtime.federation.expectations import expect_non_finite
 from diamond.runtime.federation.study import StudyT
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.controller import RunController
@@ -114,12 +112,15 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         checkpoint, it is the newest recorded one, and the run waits for sites that have
         it. The clock counts optimizer steps, and equals the step in a served run.
         """
-        held = [m.guest.saved or [] for m in self._members.values()]
-        recorded = self._record.saved
         enough = max(self._num_reporters, self._config.num_witnesses)
-        entries = [e for e in recorded if sum(e in x for x in held) >= enough]
-        step = (entries or recorded or [[0]])[-1][0]
+        step = (self._list_held(enough) or self._record.saved or [[0]])[-1][0]
         return step, step
+
+    def _list_held(self, enough: int | None = None) -> list[list[Any]]:
+        """Returns the recorded checkpoints that `enough` sites have, or all of them."""
+        held = [site.guest.saved or [] for site in self._members.values()]
+        saved, count = self._record.saved, enough or len(held)
+        return [entry for entry in saved if sum(entry in x for x in held) >= count]
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
         """Returns the teams that can restore `step`, and begins a new history."""

@@ -9,10 +9,10 @@ what it does not hide.
 Start reading at `keys.py`. A masked sum takes these steps:
 
 1. The sites exchange signed keys through the coordinator, and their users compare a
-   short code of those keys (`keys.py`, `site.py`).
+   short code of those keys (`keys.py`, `../site/masking.py`).
 2. A site turns its values into integers, whose sums are exact (`numbers.py`). It
-   appends a tag (`tags.py`), and masks both (`site.py`).
+   appends a tag (`tags.py`), and masks both (`../site/masking.py`).
 3. The coordinator adds the masked integers: those that precede training in `totals.py`,
-   and those of the rounds in `transport.py` and `../relay.py`.
+   and those of the rounds in `../coordinator/masked_transport.py` and `../relay.py`.
 4. Each site verifies the total by its tag, and stops if the total was changed.
 """

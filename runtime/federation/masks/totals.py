@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.federation.coordinator.changes import RestartError
+from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, is_offer
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS

@@ -7,13 +7,15 @@ Start reading at `join_study` in `join.py`, which takes a site through these sta
 2. A `RoundMember` trains, and `duties.py` gives it the site's data and checkpoints.
 3. `farewell.py` fetches the final model or hands it in.
 
+For a stage of a pipeline, `stage.py` and `stage_duties.py` do the same.
+
 The member talks to the coordinator through a stack of *links*. Each has `send` and
 `receive`, does one job, and passes the message on. From the member outwards, they are:
 
     progress.py       shows and logs the site's own training
     guard.py          refuses instructions that the scheme does not call for
     catch_up.py       applies the means of the rounds that the site has missed
-    ../masks/site.py  masks the site's values, if the scheme asks for that
+    masking.py        masks the site's values, if the scheme asks for that
     ../relay.py       cuts a contribution into pieces, and joins the results
     leaving.py        puts a stop signal off until all sites have saved
     meter.py          counts and logs what leaves, and decodes what arrives

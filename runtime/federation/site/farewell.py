@@ -1,38 +1,27 @@
 """Ends a run at a site, which fetches the final model or sends it if asked to.
 
-The model travels with its *inputs*: the JSON that `predict` needs to prepare examples,
-such as the columns' scaling or a tokenizer. A tokenizer can be large, so a site leaves
-it out if the coordinator has the same. `coordinator/handover.py` is the other side.
+The model travels with its inputs, which `../inputs.py` describes.
+`coordinator/handover.py` is the other side.
 """
 
-import contextlib
-import hashlib
-import json
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.vocabulary import Policy, Scheme, Text
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data.paths import find_file
-from diamond.runtime.failures import DataError, InvalidSchemeError, RunError, SetupError
+from diamond.runtime.failures import InvalidSchemeError, RunError
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.inputs import encode_inputs, name_inputs
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.protocol import QuotaError, refuse, require
-from diamond.runtime.federation.results import (
-    get_model_step,
-    is_sound,
-)
+from diamond.runtime.federation.results import get_model_step, is_sound
 from diamond.runtime.federation.site.meter import MeteredLink
-from diamond.runtime.federation.study import BaseStudy, Study, count_bytes
-from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tasks.user_code.model_inputs import CALL
 
 
 def offer_model(
@@ -80,67 +69,6 @@ def check_room(
         raise InvalidSchemeError(f"{problem}: {advice}")
     if total > limit:
         note(as_warning(f"{problem}: {advice}, unless another site sends it"))
-
-
-def name_inputs(study: BaseStudy) -> str:
-    """Returns a phrase that tells the user what `encode_inputs` contains."""
-    has_tokenizer = "tokenizer" in _select_inputs(study)
-    return "the whole tokenizer" if has_tokenizer else "its preprocessing"
-
-
-def encode_inputs(study: BaseStudy) -> bytes:
-    """Returns the JSON that goes with the model."""
-    return json.dumps(_select_inputs(study)).encode()
-
-
-def _select_inputs(study: BaseStudy) -> dict[str, Any]:
-    """Returns the inputs that all sites have in common and the coordinator lacks."""
-    session = study.session
-    names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
-    if isinstance(data := session.scheme.data, Text) and data.tokenizer:
-        digest = digest_tokenizer(session.inputs.get("tokenizer"))
-        is_known = digest == study.known_tokenizer
-    # The files of an imported model are the same as the coordinator's, so it has any
-    # tokenizer that is among them.
-    else:
-        is_known = TOKENIZER in session.model_files
-    if is_known:
-        names.discard("tokenizer")
-    return {name: value for name, value in session.inputs.items() if name in names}
-
-
-def read_tokenizer(scheme: Scheme, root: Path) -> str | None:
-    """Returns the coordinator's copy of the tokenizer that a scheme names, if any.
-
-    Sites whose tokenizer has the same digest leave theirs out of the last message.
-    """
-    if not isinstance(scheme.data, Text) or scheme.data.tokenizer is None:
-        return None
-    base = get_folder(scheme.model) or scheme.train.pretrained
-    for name in (scheme.data.tokenizer, *([f"{base}/{TOKENIZER}"] if base else [])):
-        # A missing or unreadable file is no error, since a site can send the tokenizer
-        # at the end.
-        with contextlib.suppress(DataError, OSError, UnicodeError):
-            return find_file(root, name, allow_symlink=True).read_bytes().decode()
-    return None
-
-
-def check_tokenizer(study: BaseStudy | None, digest: str | None) -> None:
-    """Raises `SetupError` if the coordinator no longer has the tokenizer that it had.
-
-    The user agreed to the study when the site did not have to send its tokenizer. Now
-    it would have to, which that consent does not cover.
-    """
-    if study and study.known_tokenizer not in (None, digest):
-        raise SetupError(
-            "the coordinator no longer has the same tokenizer; join again to see what "
-            "this site then sends"
-        )
-
-
-def digest_tokenizer(text: str | None) -> str | None:
-    """Returns the SHA-256 of a `tokenizer.json`, or None if there is none."""
-    return None if text is None else hashlib.sha256(text.encode()).hexdigest()
 
 
 def obtain_model(

@@ -7,7 +7,7 @@ request for its parameters or its training state. Each of these could reveal mor
 its data than the agreed updates do.
 
 This file has what holds for every site. `replica_guard.py` adds the rules for states
-and groups, and `stages/guard.py` those for the posts between stages.
+and groups, and `stage_guard.py` those for the posts between stages.
 """
 
 from abc import ABC, abstractmethod
@@ -29,10 +29,7 @@ from diamond.runtime.actors.rounds.protocol import (
 )
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.expectations import (
-    MAX_NUMBER,
-    shorten_saved,
-)
+from diamond.runtime.federation.expectations import MAX_NUMBER, shorten_saved
 from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.study import StudyT
 

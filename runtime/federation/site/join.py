@@ -9,7 +9,7 @@ loop, out to the connection. `MaskedLink` is there only in a run with masked sum
     ProgressLink -> ReplicaGuard -> CatchUpLink -> MaskedLink -> PiecewiseLink
     -> LeavingLink -> MeteredLink
 
-A site that is a stage of a pipeline trains as `stages/site.py` describes.
+A site that is a stage of a pipeline trains as `site/stage.py` describes.
 """
 
 import contextlib
@@ -35,13 +35,8 @@ from diamond.runtime.data.old_formats import CURRENT, Rules, find_rules
 from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
 from diamond.runtime.federation import model_transfer, protocol
 from diamond.runtime.federation.disclosure import list_disclosures
-from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.network.site import (
-    Connection,
-    copy_key,
-    enroll,
-)
+from diamond.runtime.federation.network.site import Connection, copy_key, enroll
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.protocol import QuotaError, refuse, require
 from diamond.runtime.federation.record import read_site_file
@@ -53,16 +48,18 @@ from diamond.runtime.federation.site.catch_up import CatchUpLink
 from diamond.runtime.federation.site.duties import SiteDuties
 from diamond.runtime.federation.site.guard import FinishedError
 from diamond.runtime.federation.site.leaving import LeavingLink
+from diamond.runtime.federation.site.masking import (
+    DescribingLink,
+    MaskedLink,
+    SiteMasks,
+)
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.replica_guard import ReplicaGuard
 from diamond.runtime.federation.site.setup import Preview, SiteSetup
+from diamond.runtime.federation.site.stage import StageSite
 from diamond.runtime.federation.site.state import JoinOptions, SiteState
-from diamond.runtime.federation.stages.site import StageSite
-from diamond.runtime.federation.study import (
-    check_site_scheme,
-    count_bytes,
-)
+from diamond.runtime.federation.study import check_site_scheme, count_bytes
 from diamond.runtime.hub.imported.folder import check_pinned
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.daily_limit import collect_policies

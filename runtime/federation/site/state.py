@@ -18,16 +18,14 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_copies import BaseCopy, BaseDigests
 from diamond.runtime.federation.branches import check_origin
 from diamond.runtime.federation.disclosure import AnyPreview
-from diamond.runtime.federation.network.site import (
-    Identity,
-)
+from diamond.runtime.federation.inputs import check_tokenizer
+from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import Offer, check_plugins
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier, lowers_rate
 from diamond.runtime.federation.site.dialog import ConsentDialog
-from diamond.runtime.federation.site.farewell import check_tokenizer
 from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint

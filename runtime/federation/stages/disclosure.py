@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.data.compact import pack_batch
-from diamond.runtime.federation.site.farewell import name_inputs
+from diamond.runtime.federation.inputs import name_inputs
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES, Posts
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import count_bytes

@@ -6,10 +6,7 @@ sends its inputs to one batch, its *contribution*, and the coordinator answers w
 results once the whole group has done so. Only then does the site send the next.
 """
 
-import json
-from collections import Counter, deque
-from collections.abc import Mapping
-from typing import Any
+from collections import Counter
 
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.plan.plan import find_due_exchanges
@@ -30,7 +27,7 @@ class StageExchanges:
 
     def __init__(self, program: StageProgram, num_steps: int) -> None:
         plan = self._plan = program.island.context.plan
-        self._num_replicas = plan.axes[0].size
+        self.num_replicas = plan.axes[0].size
         counts = Counter(find_due_exchanges(plan, step) for step in range(num_steps))
         self._by_due = {
             due: [
@@ -50,42 +47,9 @@ class StageExchanges:
 
     def predict_results(self, contribution: Contribute) -> Layouts:
         """Returns the types and shapes of the answer to a contribution."""
-        results, size = [], self._num_replicas
+        results, size = [], self.num_replicas
         pairs = zip(contribution.ops, contribution.layouts, strict=True)
         for (kind, *_), (dtype, shape) in pairs:
             shapes = {"all-gather": (size, *shape), "reduce-scatter": shape[1:]}
             results.append((dtype, shapes.get(kind, shape)))
         return results
-
-
-class ExchangeAllowance:
-    """The contributions that one site may still send, in one start of training.
-
-    A delayed exchange goes on during later steps, but ends before the next one begins,
-    so a site's contributions always come in the order of the steps.
-    """
-
-    def __init__(self, exchanges: StageExchanges) -> None:
-        self._exchanges, self._left = exchanges, deque[Contribute]()
-        self._unanswered: Contribute | None = None
-
-    def grant(self, step: int) -> None:
-        """Adds the contributions of a zero-based step."""
-        self._left.extend(self._exchanges.list_contributions(step))
-
-    def spend(self, header: Mapping[str, Any], layouts: Layouts) -> None:
-        """Ticks off a contribution, or raises `ValueError` like `Allowance.spend`."""
-        # A site that ran ahead would have its inputs combined with another batch's.
-        if self._unanswered or not self._left:
-            raise ValueError("sent an update that no step calls for")
-        planned = self._unanswered = self._left.popleft()
-        header = {**header, "attempt": planned.attempt}  # A pacer does not read it.
-        # As JSON, the tuples of the plan equal the lists in which they arrive.
-        sent, due = (json.dumps(x, sort_keys=True) for x in (header, planned.header))
-        if sent != due or layouts != planned.layouts:
-            raise ValueError("sent another update than the plan has")
-
-    def answer(self) -> Layouts | None:
-        """Notes that results have come, and returns the layouts due, if any are."""
-        planned, self._unanswered = self._unanswered, None
-        return self._exchanges.predict_results(planned) if planned else None

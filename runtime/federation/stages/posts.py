@@ -8,6 +8,7 @@ accepted only after a step's forward passes, so that is at most the posts of two
 and the batches of a round.
 """
 
+import json
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -21,13 +22,13 @@ from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.runtime.actors.messages import DTYPES, Layouts, is_count
-from diamond.runtime.actors.rounds.protocol import Instruct
+from diamond.runtime.actors.rounds.protocol import Contribute, Instruct
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.data.compact import list_packed_layouts
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.stages.exchanges import ExchangeAllowance
+from diamond.runtime.federation.stages.exchanges import StageExchanges
 
 BATCH, EXAMPLES = "batch", "held-out examples"
 
@@ -213,25 +214,21 @@ class BatchForecast:
 
 
 class Allowance:
-    """The posts that one site may still send and get, in one start of training.
+    """The posts and updates that one site may still send and get, until a rollback.
 
     At the coordinator, a connection's thread spends what the main thread grants, so a
     lock guards both.
 
-    Attributes:
-        updates: The same for what the site contributes to exchanges.
+    A delayed exchange goes on during later steps, but ends before the next one begins,
+    so a site's contributions always come in the order of the steps.
     """
 
-    def __init__(
-        self,
-        timetable: Timetable,
-        site: int,
-        num_replicas: int,
-        updates: ExchangeAllowance,
-    ) -> None:
-        self._timetable, self._site, self.updates = timetable, site, updates
+    def __init__(self, timetable: Timetable, site: int, plan: StageExchanges) -> None:
+        self._timetable, self._site = timetable, site
+        self._exchanges, self._updates = plan, deque[Contribute]()
+        self._unanswered: Contribute | None = None
         self._left: dict[Route, deque[Form]] = defaultdict(deque)
-        self._batches = BatchForecast(num_replicas)
+        self._batches = BatchForecast(plan.num_replicas)
         self._generation = 0
         self._lock = threading.Lock()
 
@@ -242,7 +239,7 @@ class Allowance:
         due = [timetable.start] * given.restores
         due += [timetable.evaluation] * given.evaluates
         if not given.ends_run:
-            self.updates.grant(given.step)
+            self._updates += self._exchanges.list_contributions(given.step)
             count = {BATCH: len(self._batches.advance(given.shard_ids)[1])}
             due.append(
                 {r: x * count.get(r.topic, 1) for r, x in timetable.step.items()}
@@ -277,3 +274,20 @@ class Allowance:
         with self._lock:
             route = Route(self._site, (self._site + 1,), step.ACTIVATIONS)
             return bool(self._left.get(route))
+
+    def spend_update(self, header: Mapping[str, Any], layouts: Layouts) -> None:
+        """Ticks off a contribution, or raises `ValueError` like `spend`."""
+        # A site that ran ahead would have its inputs combined with another batch's.
+        if self._unanswered or not self._updates:
+            raise ValueError("sent an update that no step calls for")
+        planned = self._unanswered = self._updates.popleft()
+        header = {**header, "attempt": planned.attempt}  # A pacer does not read it.
+        # As JSON, the tuples of the plan equal the lists in which they arrive.
+        sent, due = (json.dumps(x, sort_keys=True) for x in (header, planned.header))
+        if sent != due or layouts != planned.layouts:
+            raise ValueError("sent another update than the plan has")
+
+    def answer(self) -> Layouts | None:
+        """Notes that results have come, and returns the layouts due, if any are."""
+        planned, self._unanswered = self._unanswered, None
+        return self._exchanges.predict_results(planned) if planned else None

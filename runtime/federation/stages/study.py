@@ -8,7 +8,7 @@ handed over at the end. Planning only traces the stages, and allocates none of t
 import hashlib
 import json
 from collections.abc import Sequence
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,14 +16,12 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.islands.stages.cut import find_holders
-from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.runtime.actors.rounds.protocol import RoundConfig
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.preflight import list_evaluated, preflight
 from diamond.runtime.assembly.session import open_joined_session
@@ -32,10 +30,7 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import DataError, wrap_value_errors
 from diamond.runtime.federation.stages import batches
-from diamond.runtime.federation.stages.exchanges import (
-    ExchangeAllowance,
-    StageExchanges,
-)
+from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.posts import Allowance, Timetable, plan_posts
 from diamond.runtime.federation.study import BaseStudy, count_bytes, sketch_arrays
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -125,12 +120,8 @@ class StageStudy(BaseStudy):
         self.step_examples = session.step_examples // self.num_replicas
         self.shard_shapes = resize_batch(session.step_shapes, self.num_replicas, 1)
         self.batch_bytes = count_tree_bytes(session.step_shapes)
-
-        @cache
-        def get_program(stage: int) -> StageProgram:
-            shapes, part = session.step_shapes, job.parts[stage]
-            with wrap_value_errors():
-                return StageProgram(job.hosted, session.task, shapes, part, devices)
+        self.make_round_config = job.make_round_config
+        get_program = cache(partial(job.make_program, devices))
 
         @cache
         def get_exchanges(stage: int) -> StageExchanges:
@@ -141,10 +132,6 @@ class StageStudy(BaseStudy):
         with wrap_value_errors():
             self.timetable: Timetable = plan_posts(job, get_program)
 
-    def make_round_config(self, min_sites: int) -> RoundConfig:
-        """Returns the settings of a pipeline, which needs all its sites."""
-        return self.job.make_round_config(min_sites)
-
     def ends_round(self, step: int) -> bool:
         """Also ends a round whose batches would take too much of a site's memory."""
         max_length = max(batches.MAX_BYTES // self.batch_bytes, 1)
@@ -152,8 +139,8 @@ class StageStudy(BaseStudy):
 
     def make_allowance(self, site: int) -> Allowance:
         """Returns what a site may send and get before its first instruction."""
-        updates = ExchangeAllowance(self.get_exchanges(site % self.num_stages))
-        return Allowance(self.timetable, site, self.num_replicas, updates)
+        exchanges = self.get_exchanges(site % self.num_stages)
+        return Allowance(self.timetable, site, exchanges)
 
     def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the scheme calls for an evaluation after `step` steps."""

@@ -10,7 +10,7 @@ from diamond.dsl.load import load_text
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.site import join
-from diamond.runtime.federation.stages import site as stage_site
+from diamond.runtime.federation.site import stage as stage_site
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import (
     CHAT_DATA,

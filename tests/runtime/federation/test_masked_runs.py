@@ -15,8 +15,8 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator import reception
 from diamond.runtime.federation.masks import totals
-from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink
 from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.site.masking import DescribingLink, MaskedLink
 from diamond.runtime.storage.masks import read_masks
 from diamond.runtime.tables.scans import TableStats
 from tests.helpers import passes

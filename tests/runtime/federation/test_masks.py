@@ -21,7 +21,6 @@ from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.masks.keys import Masker
 from diamond.runtime.federation.masks.numbers import decode_numbers
-from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.masks.tags import CHUNK
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.protocol import (
@@ -31,6 +30,11 @@ from diamond.runtime.federation.protocol import (
     SiteDone,
     SiteReady,
     Summary,
+)
+from diamond.runtime.federation.site.masking import (
+    DescribingLink,
+    MaskedLink,
+    SiteMasks,
 )
 from diamond.runtime.policy.enforcement import check_enforceable
 from diamond.runtime.storage.masks import name_roster

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.coordinator.replicas import ReplicaTransport
+from diamond.runtime.federation.coordinator.replica_transport import ReplicaTransport
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site.duties import SiteDuties
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme

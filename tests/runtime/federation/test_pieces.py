@@ -19,7 +19,8 @@ from diamond.runtime.actors.rounds.protocol import (
     encode_contributions,
     evaluate_contributions,
 )
-from diamond.runtime.federation.coordinator import backlog, handover
+from diamond.runtime.federation import backlog
+from diamond.runtime.federation.coordinator import handover
 from diamond.runtime.federation.pieces import NUM_PIECES, Pieces
 from diamond.runtime.federation.protocol import Piece, PolicyError
 from diamond.runtime.federation.relay import PiecewiseLink, Relay

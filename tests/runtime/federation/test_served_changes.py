@@ -13,7 +13,7 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.coordinator.growth import check_changes
+from diamond.runtime.federation.growth import check_changes
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import summarize_audit

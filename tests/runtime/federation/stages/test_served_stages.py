@@ -18,8 +18,8 @@ from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import checkpoint_timer
+from diamond.runtime.federation.site import stage as stage_site
 from diamond.runtime.federation.site.audit import summarize_audit
-from diamond.runtime.federation.stages import site as stage_site
 from diamond.runtime.federation.stages import study as stage_study
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status

@@ -37,17 +37,17 @@ from diamond.runtime.actors.rounds.protocol import (
 from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.data import compact
 from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.federation.coordinator import stage_transport as transport
 from diamond.runtime.federation.coordinator.guest import Guest
-from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.reception import Reception, check_numbers
 from diamond.runtime.federation.coordinator.serving import choose_serving, recall_hosts
 from diamond.runtime.federation.protocol import PolicyError, SiteDone, SiteReady
 from diamond.runtime.federation.record import Record
-from diamond.runtime.federation.stages import batches, posts, transport
-from diamond.runtime.federation.stages.duties import SiteStageDuties
+from diamond.runtime.federation.site.stage_duties import SiteStageDuties
+from diamond.runtime.federation.site.stage_guard import StageGuard
+from diamond.runtime.federation.stages import batches, posts
 from diamond.runtime.federation.stages.exchanges import StageExchanges
-from diamond.runtime.federation.stages.guard import StageGuard
 from diamond.runtime.federation.stages.posts import Form, Route, Timetable
-from diamond.runtime.federation.stages.reception import StageReception
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import check_site_scheme
 from tests.helpers.stages import write_scheme
@@ -373,9 +373,9 @@ def test_the_coordinator_takes_only_a_steps_updates_and_one_at_a_time():
 def test_a_stage_is_not_dropped_for_a_nan_that_the_last_stage_will_report():
     nan = [np.full(3, np.nan, np.float32)]
     for message in (FORWARD, UPDATE):
-        StageReception.check_numbers(replace(message, arrays=nan))
+        check_numbers(replace(message, arrays=nan))
     with pytest.raises(ValueError, match="not finite"):
-        StageReception.check_numbers(SiteDone(loss=np.nan))
+        check_numbers(SiteDone(loss=np.nan))
 
 
 def test_a_site_that_runs_ahead_or_does_not_read_is_dropped():

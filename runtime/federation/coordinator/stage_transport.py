@@ -15,11 +15,7 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.transport import Member, SiteTransport
-from diamond.runtime.federation.expectations import (
-    EXPECT_READY,
-    Expected,
-    expect_done,
-)
+from diamond.runtime.federation.expectations import EXPECT_READY, Expected, expect_done
 from diamond.runtime.federation.stages.posts import Allowance
 from diamond.runtime.federation.stages.study import StageStudy
 
@@ -76,7 +72,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             # A site that answered without reading would fill this machine's memory.
             self._reception.drop(guest, "does not read what the other stages send")
         elif isinstance(message, rounds.Results):
-            site.allowance.updates.answer()
+            site.allowance.answer()
         self._reception.send(guest, message)
 
     def _expect(self, site: _Stage, message: rounds.Instruct) -> None:
@@ -141,7 +137,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             return
         allowance = self._study.make_allowance(guest.site)
         guest.owed.delegate(rounds.Post.kind, allowance.spend)
-        guest.owed.delegate(rounds.Contribute.kind, allowance.updates.spend)
+        guest.owed.delegate(rounds.Contribute.kind, allowance.spend_update)
         self._members[member] = _Stage(guest, allowance=allowance)
         if is_new:
             self._note(f"site {self._label(guest.site)} is ready")

@@ -31,7 +31,7 @@ class StageGuard(GuardedLink[StageStudy]):
                 if topic == ACTIVATIONS:
                     self._may_advance = not self._allowance.owes_activations
             case rounds.Contribute():
-                self._allowance.updates.spend(message.header, message.layouts)
+                self._allowance.spend_update(message.header, message.layouts)
             case rounds.Passed():
                 self._may_advance, self._passed_step = True, self._instruction.step + 1
             # The coordinator would drop a site that sent so large a number.
@@ -66,7 +66,7 @@ class StageGuard(GuardedLink[StageStudy]):
                 except ValueError:
                     refuse(f"the use of other {shorten(ascii(message.topic))}")
             case rounds.Results():
-                is_due = self._allowance.updates.answer() == message.layouts
+                is_due = self._allowance.answer() == message.layouts
                 require(is_due, "the use of a mean of other shapes, or out of turn")
             case rounds.Rollback():
                 require(self._end, "a rollback before its first step")

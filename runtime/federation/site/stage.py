@@ -22,18 +22,18 @@ from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.failures import RunError, explain_out_of_memory
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.inputs import encode_inputs
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.results import get_model_step, is_sound
-from diamond.runtime.federation.site.farewell import encode_inputs
 from diamond.runtime.federation.site.guard import FinishedError, receive_answer
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.progress import ProgressLink
+from diamond.runtime.federation.site.stage_duties import SiteStageDuties
+from diamond.runtime.federation.site.stage_guard import StageGuard
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.stages.batches import check_description
 from diamond.runtime.federation.stages.disclosure import list_stage_disclosures
-from diamond.runtime.federation.stages.duties import SiteStageDuties
-from diamond.runtime.federation.stages.guard import StageGuard
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.storage.run_layout import DISCLOSURES, STAGE

@@ -6,12 +6,9 @@ has the description of site 0 and None for each other site.
 
 from typing import Any
 
-from diamond.runtime.actors.messages import Message
-from diamond.runtime.actors.rounds.protocol import Contribute, Post
-from diamond.runtime.federation.coordinator import changes
+from diamond.runtime.federation import changes
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
-from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.stages.batches import check_description
 
 
@@ -51,17 +48,3 @@ class StageQuestions(Questions):
         self._record.gathered = self._answers
         self._save_record()
         return True
-
-
-class StageReception(Reception):
-    """A `Reception` for sites that are stages."""
-
-    questions_class = StageQuestions
-
-    @staticmethod
-    def check_numbers(message: Message) -> None:
-        """Checks the numbers of all messages but those from one stage to another."""
-        # A NaN must travel on to the last stage, which finds it in the loss. An update
-        # for the other replicas may be on its way before that has happened.
-        if not isinstance(message, Post | Contribute):
-            Reception.check_numbers(message)

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.coordinator.changes import ADDED, must_restart
+from diamond.runtime.federation.changes import ADDED, must_restart
 from diamond.runtime.federation.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.study import BaseStudy

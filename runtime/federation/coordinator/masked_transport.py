@@ -16,7 +16,10 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Measured
 from diamond.runtime.actors.rounds.protocol import Done, Instruct, Instruction
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.coordinator.replicas import Replica, ReplicaTransport
+from diamond.runtime.federation.coordinator.replica_transport import (
+    Replica,
+    ReplicaTransport,
+)
 from diamond.runtime.federation.expectations import Expected, RoundExpectations
 from diamond.runtime.federation.masks.keys import list_met_minimums
 from diamond.runtime.federation.masks.numbers import NUM_LIMBS, decode_numbers
@@ -81,8 +84,7 @@ class MaskedTransport(ReplicaTransport):
 
     def find_start(self) -> tuple[int, int]:
         """Returns the newest recorded step that every site has."""
-        held = [m.guest.saved or [] for m in self._members.values()]
-        steps = [x[0] for x in self._record.saved if all(x in each for each in held)]
+        steps = [step for step, _ in self._list_held()]
         if self._record.saved and not steps:
             self._note(
                 as_warning("no checkpoint is at all sites, so they start at step 0")
