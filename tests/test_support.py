@@ -398,7 +398,7 @@ def test_the_refusal_of_an_option_reaches_the_user(call, monkeypatch, option, ru
         need = Need.POLICY if option is Option.PRIVATE_BRANCH else Need.MASKS
         FILE.write_text(SCHEMES[need])
         command = write_command(runner)
-        words = "--branch-from other/checkpoints/step-00000002"
+        words = "--out run --branch-from other/checkpoints/step-00000002"
     code, out, message = call(f"{command} {words.format(hosts=count_hosts(runner))}")
     assert (code, out) == (2, ""), message
     return assert_refusal(message, option, runner)

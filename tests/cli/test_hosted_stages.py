@@ -22,8 +22,8 @@ from diamond.dsl.diagnostics.wording import format_bytes, format_seconds
 from diamond.dsl.holes import find_holes
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.messages import encode_message
+from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.stages import step
-from diamond.runtime.actors.stages.coordinator import StageCoordinator
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.assembly.stages import find_runnable_stages, report_stages
 from diamond.runtime.models import initial_noise
@@ -122,16 +122,16 @@ def test_the_uploads_are_the_bytes_that_a_run_encodes(tmp_path, monkeypatch):
     text = stages.write_scheme(
         tmp_path, layers=3, mesh="stage = 3", model="tied = true", train="clip = 1.0"
     )
-    sent, relay = Counter(), StageCoordinator._relay
+    sent, relay = Counter(), Teams._relay
     topics = step.ACTIVATIONS, step.GRADIENTS, step.NORM
     topics += step.SHARED_GRADIENT, step.SHARED_PARAMETER
 
-    def count(self, host, post):
+    def count(self, post):
         if post.topic in topics:
-            sent[host] += sum(map(len, encode_message(post))) / stages.STEPS
-        return relay(self, host, post)
+            sent[post.sender] += sum(map(len, encode_message(post))) / stages.STEPS
+        return relay(self, post)
 
-    monkeypatch.setattr(StageCoordinator, "_relay", count)
+    monkeypatch.setattr(Teams, "_relay", count)
     stages.simulate(text, tmp_path, tmp_path / "run")
     uploads = [row["upload_bytes"] for row in report(text, tmp_path).list_rows()]
     assert uploads == approx([FRAME_RATIO * sent[host] for host in range(3)], rel=0.01)

@@ -36,7 +36,7 @@ from diamond.dsl.vocabulary import Axis
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 
 # A message begins with a header in JSON, which grows with each array that it describes.
-_HEADER_BYTES, _ARRAY_HEADER_BYTES = 72, 27
+_HEADER_BYTES, _ARRAY_HEADER_BYTES = 89, 27
 
 
 class PipelineTime(NamedTuple):
