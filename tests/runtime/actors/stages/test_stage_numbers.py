@@ -91,7 +91,10 @@ CASES = {
 @pytest.mark.whole_run
 def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(name, tmp_path):
     text = write_scheme(tmp_path, **CASES[name])
-    simulate(text, tmp_path, tmp_path / "run").assert_equal_to_mesh()
+    # A stage is lost early, which must not show in any number.
+    run = simulate(text, tmp_path, tmp_path / "run", kill_at={1: 1.5})
+    assert len(run.select("begun")) == 2
+    run.assert_equal_to_mesh()
 
 
 IGNORE = "loss = cross_entropy(ignore = 32)"
