@@ -56,7 +56,8 @@ class Need(Enum):
     EXPERTS = "`experts`"
     PYTORCH = "a PyTorch model"
     INTERLEAVED = "`schedule = interleaved`"
-    CLIPPED_CORRECTION = "`clip` or `skip_spikes` beside a drift `correction`"
+    CLIPPED_CORRECTION = "`clip` beside a drift `correction`"
+    SPIKED_CORRECTION = "`skip_spikes` beside a drift `correction`"
     REDUNDANCY = "`redundancy`"
     ROBUST = "a robust mean"
     PARTITION = "`partition`"
@@ -141,8 +142,8 @@ def list_needs(scheme: Scheme) -> list[Need]:
         # runner that cannot train one would have to refuse it once it is built.
         Need.PYTORCH: isinstance(scheme.model, Imported),
         Need.INTERLEAVED: any(x.chunks > 1 for x in pipelines),
-        Need.CLIPPED_CORRECTION: bool(scheme.train.clip or scheme.train.skip_spikes)
-        and has_correction,
+        Need.CLIPPED_CORRECTION: bool(scheme.train.clip) and has_correction,
+        Need.SPIKED_CORRECTION: bool(scheme.train.skip_spikes) and has_correction,
         Need.REDUNDANCY: any(block.redundancy for block in scheme.replicas),
         Need.ROBUST: members.count_witnesses(scheme) > 1,
         Need.PARTITION: roles.get_partition(scheme) is not None,

@@ -73,6 +73,9 @@ _ONE_SOURCE = Cell(
     "only site 0 has data",
     "change the scheme, or use `diamondc launch --engine actors`",
 )
+_EARLY_NORM = Cell(
+    "not yet", "they take the gradient's norm before its correction", _USE_MESH
+)
 # Within a row, a key lists one or more runners, separated by spaces. The feature works
 # with every runner that its row does not name.
 SUPPORT: dict[Need | Option, dict[str, Cell]] = {
@@ -167,12 +170,8 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     Need.INTERLEAVED: {
         "stages served_stages": Cell("not yet", "a host has only one chunk", _USE_MESH)
     },
-    Need.CLIPPED_CORRECTION: {
-        "server": ABSENT,
-        "stages served_stages": Cell(
-            "not yet", "they take the gradient's norm before its correction", _USE_MESH
-        ),
-    },
+    Need.CLIPPED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
+    Need.SPIKED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.REDUNDANCY: {
         "stages served_stages": Cell("not yet", "every replica is needed", _USE_MESH)
     },
@@ -308,6 +307,11 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         "serve served_stages": ABSENT,
     },
 }
+# These needs are met if a host has a whole pipeline, but not if it has one stage. Exit
+# codes depend on this set, and users' scripts on those, so no existing row may join it.
+WHOLE_PIPELINE_NEEDS = frozenset(
+    {Need.OFFLOAD, Need.INTERLEAVED, Need.CLIPPED_CORRECTION, Need.REDUNDANCY}
+)
 _REFUSALS = {"never": "has no meaning", "not yet": "is not built yet"}
 _WARNINGS = {"warns": "works only in part"}
 
@@ -348,6 +352,19 @@ def check_support(scheme: Scheme, runner: str, error: type[Exception]) -> None:
     """Raises `error`, with a line for each need that the runner refuses."""
     if refusals := list_objections(scheme, runner):
         raise error("\n".join(refusals))
+
+
+def check_served_support(
+    scheme: Scheme, runner: str, error: type[Exception], setup_error: type[Exception]
+) -> None:
+    """Like `check_support`, for a result of `choose_served_runner`.
+
+    It raises `setup_error` instead if all refused needs are in `WHOLE_PIPELINE_NEEDS`,
+    since the fault then lies in how the hosts divide the scheme.
+    """
+    others = set(list_needs(scheme)) - WHOLE_PIPELINE_NEEDS
+    is_invalid = bool(_describe(others, runner, _REFUSALS))
+    check_support(scheme, runner, error if is_invalid else setup_error)
 
 
 def check_option_support(

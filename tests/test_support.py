@@ -8,7 +8,7 @@ import re
 import shutil
 import sys
 import threading
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,7 +25,7 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.cli.plugin import import_plugins
-from diamond.runtime.failures import Failure
+from diamond.runtime.failures import Failure, InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.policy.enforcement import check_enforceable
@@ -130,6 +130,10 @@ COMMON = {
         SITES % "consistency = local(every = 2, correction = proximal)",
         train="clip = 1",
     ),
+    Need.SPIKED_CORRECTION: write_scheme(
+        SITES % "consistency = local(every = 2, correction = proximal)",
+        train="skip_spikes = 6",
+    ),
     Need.REDUNDANCY: write_scheme(
         SITES % "consistency = local(every = 2); redundancy = quorum(members = 1)"
     ),
@@ -207,6 +211,8 @@ COMMANDS = {
     "plan": ("plan a.diamond", 1),
     "sweep": ("sweep a.diamond --no-prune", 1),
 }
+# Sites that are stages refuse these needs with the exit code 2 instead.
+SETUP_ERRORS = "OFFLOAD", "INTERLEAVED", "CLIPPED_CORRECTION", "REDUNDANCY"
 # What has been weighed against every runner. Whoever adds a name gives it a `Need`,
 # unless every runner trains it as it is.
 WEIGHED = {
@@ -343,8 +349,21 @@ def test_a_refusal_reaches_the_user(call, need, runner):
         message = str(error.value)
     else:
         code, out, message = call(write_command(runner))
-        assert (code, out) == (COMMANDS[runner][1], "")
+        is_setup = runner == "served_stages" and need.name in SETUP_ERRORS
+        assert (code, out) == (2 if is_setup else COMMANDS[runner][1], "")
     assert_refusal(message, need, runner)
+
+
+@pytest.mark.parametrize("name", SETUP_ERRORS)
+def test_a_site_refuses_to_be_a_stage_with_the_code_of_serve(name):
+    scheme, _ = load_text(adapt(SCHEMES[Need[name]], "served_stages"))
+    num_hosts = find_hosted_pipeline(scheme).num_hosts
+    with pytest.raises(SetupError, match="not built yet"):
+        check_site_scheme(scheme, num_hosts)
+    with pytest.raises(InvalidSchemeError, match="cannot protect"):
+        check_site_scheme(scheme, num_hosts, has_policy=True)
+    with pytest.raises(InvalidSchemeError, match="cannot protect"):
+        check_site_scheme(replace(scheme, policy=diamond.Policy()), num_hosts)
 
 
 def assert_refusal(message, row, runner):

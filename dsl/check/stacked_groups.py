@@ -11,7 +11,8 @@ from dataclasses import replace
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.groups import check_stack
-from diamond.dsl.support import list_objections
+from diamond.dsl.needs import Need, list_needs
+from diamond.dsl.support import WHOLE_PIPELINE_NEEDS, list_objections
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.experts import find_experts
@@ -38,7 +39,7 @@ def check_stacked_groups(
     """Reports the first parameter that a pipeline's blocks cannot train alike.
 
     Stages on hosts of their own keep their blocks apart, and allow any groups. So the
-    finding is only a warning for a scheme that can also run in that way.
+    finding is only a warning for a pipeline that can be divided in that way.
 
     Args:
         scheme: The scheme, which may have no pipeline.
@@ -57,15 +58,21 @@ def check_stacked_groups(
 
 
 def _allow_for_hosts(scheme: Scheme, finding: Finding) -> Finding:
-    """Turns the error into a warning if the stages can run on hosts of their own."""
+    """Turns the error into a warning if the pipeline can be divided among hosts."""
     hosted = find_hosted_pipeline(scheme)
-    if hosted is None or list_objections(scheme, "stages"):
+    if hosted is None or {*WHOLE_PIPELINE_NEEDS, Need.SERVER} & {*list_needs(scheme)}:
         return finding
+    advice = finding.help
+    # The launcher may still refuse another setting, such as masks.
+    if not list_objections(scheme, "stages"):
+        advice = (
+            f"{advice}; or train with `diamondc launch --engine actors --hosts "
+            f"{hosted.num_hosts}`, whose stages keep their blocks apart"
+        )
     return replace(
         finding,
         message=f"`diamondc run` will refuse this scheme: {finding.message}",
-        help=f"{finding.help}; or train with `diamondc launch --engine actors --hosts "
-        f"{hosted.num_hosts}`, whose stages keep their blocks apart",
+        help=advice,
         severity="warning",
     )
 

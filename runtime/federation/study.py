@@ -26,7 +26,7 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.needs import Option
 from diamond.dsl.support import (
     check_option_support,
-    check_support,
+    check_served_support,
     choose_served_runner,
 )
 from diamond.dsl.vocabulary import Scheme
@@ -52,7 +52,7 @@ from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.devices import prepare_devices
-from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
+from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.robust import find_bypasses
@@ -90,13 +90,14 @@ def check_site_scheme(
 
     Raises:
         InvalidSchemeError: If a valid scheme cannot be served to sites.
-        SetupError: If `num_hosts` counts neither its replicas nor its stages.
+        SetupError: If `num_hosts` counts neither its replicas nor its stages, or the
+            sites are stages and a setting needs a whole pipeline.
     """
     if scheme.mesh and num_hosts is not None:
         check_host_count(scheme, num_hosts)
     runner = choose_served_runner(scheme, num_hosts)
-    check_support(scheme, runner, InvalidSchemeError)
     check_option_support([Option.POLICY] * has_policy, runner, InvalidSchemeError)
+    check_served_support(scheme, runner, InvalidSchemeError, SetupError)
     problems = ["the scheme has no `data` block"] * (scheme.data is None)
     if runner == "serve":
         problems += _find_problems(scheme)

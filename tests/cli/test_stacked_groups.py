@@ -37,6 +37,38 @@ def test_blocks_that_differ_are_named(call, tmp_path, layout, train, code, words
     assert ("D156" in errors) == bool(words)
 
 
+CORRECTED = "consistency = local(every = 2, correction = proximal)"
+
+
+@pytest.mark.parametrize(
+    ("replicas", "train", "code", "can_launch"),
+    [
+        (CORRECTED, "", 0, True),
+        ("centralization = allreduce(masked = true)", "", 0, False),
+        (
+            "consistency = local(every = 1, adaptive = by_loss(longer = [2]))",
+            "",
+            0,
+            False,
+        ),
+        (CORRECTED, "skip_spikes = 6", 0, False),
+        (CORRECTED, "clip = 1", 1, False),
+        ("", "offload = optimizer", 1, False),
+        ("centralization = parameter_server", "", 1, False),
+    ],
+    ids=range(7),
+)
+def test_hosts_are_advised_only_if_they_would_train(
+    call, tmp_path, replicas, train, code, can_launch
+):
+    layout = STAGES.replace("{ a", "{ b = 2; a") + f"replicas over b {{ {replicas} }}\n"
+    file = tmp_path / "a.diamond"
+    file.write_text(f"{MODEL.format('')}{DATA}{layout}train {{ {FROZEN}; {train} }}")
+    found, _, errors = call("check", file)
+    assert found == code and f"{'error' if code else 'warning'}[D156]" in errors
+    assert ("diamondc launch" in errors) == can_launch
+
+
 @pytest.mark.parametrize(
     ("settings", "rest"),
     [

@@ -11,7 +11,7 @@ import click
 
 from diamond.dsl.support import (
     check_option_support,
-    check_support,
+    check_served_support,
     choose_served_runner,
 )
 from diamond.runtime.cli import options
@@ -147,7 +147,7 @@ def serve(
     scheme, source_map = load_scheme(file, overrides)
     runner = choose_served_runner(scheme, num_hosts)
     with source_map.locate_errors():
-        check_support(scheme, runner, InvalidSchemeError)
+        check_served_support(scheme, runner, InvalidSchemeError, SetupError)
     check_option_support(options.list_given_options(), runner, SetupError)
     run_dir = out or Path("runs") / scheme.name
     # The directory is taken before the slow imports, because `diamondc invite` waits

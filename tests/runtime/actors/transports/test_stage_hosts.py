@@ -79,7 +79,7 @@ def test_the_launcher_says_that_other_microbatches_move_a_codecs_rounding(tmp_pa
     [
         ({}, "3", "each stage needs one host, so pass --hosts 2"),
         (SITES, "3", "the mesh has site = 2, stage = 2: .* pass --hosts 4, or 2"),
-        (PROXIMAL, "4", "`skip_spikes` beside a drift `correction` with stages"),
+        (PROXIMAL, "4", "`clip` beside a drift `correction` with stages"),
         ({}, "1:2", "a pipeline needs all its stages"),
         (
             INTERLEAVED,
