@@ -70,6 +70,13 @@ class Need(Enum):
     INEXACT_INNER = "an inner axis without a plain mean of gradients"
 
 
+# These needs are met if a host has a whole pipeline, but not if it has one stage. Exit
+# codes depend on this set, and users' scripts on those, so no existing row may join it.
+WHOLE_PIPELINE_NEEDS = frozenset(
+    {Need.OFFLOAD, Need.INTERLEAVED, Need.CLIPPED_CORRECTION, Need.REDUNDANCY}
+)
+
+
 class Option(Enum):
     """A wish on the command line. Its value is its name in messages.
 
@@ -98,6 +105,7 @@ class Option(Enum):
     PROCESSES = "`--num-processes` above 1"
     MASKED_PROCESSES = "`masked = true` in several processes of a mesh"
     SCRIPT = "a Python script"
+    READING = "loading a model that was trained"
 
 
 def list_needs(scheme: Scheme) -> list[Need]:

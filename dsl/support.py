@@ -9,7 +9,7 @@ docs/reference/support.md is generated from the same table.
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-from diamond.dsl.needs import Need, Option, list_needs
+from diamond.dsl.needs import WHOLE_PIPELINE_NEEDS, Need, Option, list_needs
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import find_inexact_inner_axes
@@ -73,9 +73,7 @@ _ONE_SOURCE = Cell(
     "only site 0 has data",
     "change the scheme, or use `diamondc launch --engine actors`",
 )
-_EARLY_NORM = Cell(
-    "not yet", "they take the gradient's norm before its correction", _USE_MESH
-)
+_EARLY_NORM = Cell("not yet", "they take the norm before the correction", _USE_MESH)
 # Within a row, a key lists one or more runners, separated by spaces. The feature works
 # with every runner that its row does not name.
 SUPPORT: dict[Need | Option, dict[str, Cell]] = {
@@ -306,19 +304,19 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         ),
         "serve served_stages": ABSENT,
     },
+    Option.READING: {
+        "reference": Cell("not yet", "its layout differs", "retrain on another engine")
+    },
 }
-# These needs are met if a host has a whole pipeline, but not if it has one stage. Exit
-# codes depend on this set, and users' scripts on those, so no existing row may join it.
-WHOLE_PIPELINE_NEEDS = frozenset(
-    {Need.OFFLOAD, Need.INTERLEAVED, Need.CLIPPED_CORRECTION, Need.REDUNDANCY}
-)
 _REFUSALS = {"never": "has no meaning", "not yet": "is not built yet"}
 _WARNINGS = {"warns": "works only in part"}
 
 
 def get_cell(row: Need | Option, runner: str) -> Cell:
-    """Returns the table's cell for a row and a runner, which is a key of `RUNNERS`."""
-    assert runner in RUNNERS, runner
+    """Returns the table's cell for a row and a runner.
+
+    The runner need not be a key of `RUNNERS`, as its name may come from a checkpoint.
+    """
     cells = (cell for key, cell in SUPPORT[row].items() if runner in key.split())
     return next(cells, WORKS)
 
@@ -337,6 +335,7 @@ def choose_served_runner(scheme: Scheme, num_hosts: int | None) -> str:
 
 def list_objections(scheme: Scheme, runner: str, *, warns: bool = False) -> list[str]:
     """Returns a runner's refusals of a scheme, or with `warns` its warnings."""
+    assert runner in RUNNERS, runner
     lines = _describe(list_needs(scheme), runner, _WARNINGS if warns else _REFUSALS)
     return [
         line.format(

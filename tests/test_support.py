@@ -180,8 +180,7 @@ OTHER_REFUSALS = {
     "compiler/islands/stages/cut.py": 1,
     "compiler/islands/step_halves.py": 1,
     "runtime/tasks/user_code/user_metrics.py": 1,
-    # These depend on what a stored run contains.
-    "runtime/inference/trained_run.py": 1,
+    # This one depends on what a stored run contains.
     "runtime/training/engine.py": 1,
     # This one says that a scheme has nothing to search.
     "runtime/sweeps/search.py": 1,
@@ -388,6 +387,12 @@ def test_the_refusal_of_an_option_reaches_the_user(call, monkeypatch, option, ru
         code, _, message = call(command.replace("a.diamond", "a.py"))
         assert code == 2
         return assert_refusal(message, option, "actors")
+    if option is Option.READING:
+        FILE.write_text(write_scheme())
+        ask(call, command.replace("--out run", "--out trained"))
+        code, _, message = call("predict trained site0.csv --to out.csv")
+        assert code == 2
+        return assert_refusal(message, option, runner)
     if option is Option.MIN_SITES:
         with pytest.raises(Failure, match=get_cell(option, runner).reason):
             choose_serving(scheme, 4).choose_min_sites(3)

@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.groups import check_stack
-from diamond.dsl.needs import Need, list_needs
-from diamond.dsl.support import WHOLE_PIPELINE_NEEDS, list_objections
+from diamond.dsl.needs import WHOLE_PIPELINE_NEEDS, Need, list_needs
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.experts import find_experts

@@ -81,10 +81,6 @@ class PluginLoss(PluginTerm):
 
     reserved_names: ClassVar = ("model", "batch")
 
-    def compute(self, model: Any, batch: Any) -> Any:
-        """Evaluates the user's loss with the bound arguments."""
-        return self.function(model, batch, **self.arguments())
-
 
 class PluginData(PluginTerm):
     """A function that returns a dataset."""

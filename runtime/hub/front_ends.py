@@ -24,7 +24,6 @@ from diamond.dsl.check.imported import check_has_blocks, check_rows
 from diamond.dsl.legality.finding import format_names, raise_findings
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE
-from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.queries.groups import find_group, is_target
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
@@ -101,9 +100,7 @@ def convert_for_training(
         # PyTorch code could run and silently give other results. If the code names both
         # or neither, the loss counts as PyTorch for a `torch.nn.Module`, and as JAX for
         # a model of `diamondc import`.
-        plugin = getattr(loss, "__self__", None)
-        code = plugin.function if isinstance(plugin, PluginLoss) else loss
-        packages = _list_packages(code)
+        packages = _list_packages(loss)
         uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
         is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
     if is_imported:

@@ -14,10 +14,11 @@ from flax.nnx.traversals import unflatten_mapping
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
-from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
@@ -47,7 +48,7 @@ from diamond.runtime.storage.run_layout import (
 from diamond.runtime.storage.sites import list_archived_at_sites
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories
-from diamond.runtime.tasks.user_code.user_parts import make_plugin_model
+from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
 from diamond.runtime.training.saving.saved_weights import read_weights
@@ -137,12 +138,7 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
             f"{run_dir} holds only one stage of a pipeline: use the run directory of "
             "`diamondc serve`, which has the whole model once the run has ended"
         )
-    engine = meta["fields"]["engine"]
-    if engine == "reference":
-        raise SetupError(
-            f"{run_dir} was trained with the reference engine: retrain it with another "
-            "engine"
-        )
+    check_option_support([Option.READING], meta["fields"]["engine"], SetupError)
     scheme = read_saved_scheme(meta, run_dir)
     if named_step is not None:
         _warn_of_later_inputs(reader, step, run_dir)
@@ -196,6 +192,7 @@ def build_model(
     config, lora = scheme.model, scheme.train.adapt
     if lora is not None:
         tensors = merge_adapters(tensors, lora)
+    user_model = UserParts(user_model).with_plugins(scheme).model
     # The output width was inferred from the data, so recover it from the weights.
     if user_model is not None:
         model = user_model
@@ -204,8 +201,6 @@ def build_model(
             f"`{scheme.name}` was trained with a user-defined model: pass it to "
             "`diamond.predict` in Python"
         )
-    elif isinstance(config, PluginModel):
-        model = make_plugin_model(config, scheme.train.seed)
     elif isinstance(config, Imported):
         model = partial(GraphModule, read_graph(run.directory / KEPT_FOLDER))
     elif isinstance(config, Transformer):

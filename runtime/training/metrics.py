@@ -72,7 +72,6 @@ class MetricsLog:
         last_loss: The most recently logged training loss, or None.
         evaluations: The held-out metrics that can be compared, keyed by step.
         sent_bytes: Cumulative bytes per mesh axis, as of the last training record.
-        converged_step: The step at which the model was done before resuming, or None.
 
     Raises:
         SetupError: If the file cannot be read or written.
@@ -102,6 +101,12 @@ class MetricsLog:
         # Backdate the clock, so that `seconds` continues from the previous start.
         self._start_time = time.monotonic() - seconds
 
+    @property
+    def converged_step(self) -> int | None:
+        """The step at which the file says that the model has converged, or None."""
+        with wrap_os_errors(f"{self._path} cannot be read"):
+            return find_converged_step(iter_records(self._path, [CONVERGED]))
+
     def rewind(self, resume_step: int) -> None:
         """Drops the records beyond `resume_step`, following a rollback."""
         self._file.close()
@@ -114,7 +119,6 @@ class MetricsLog:
         self.sent_bytes = Counter[str]()
         self.last_loss: float | None = None
         self.evaluations: dict[int, dict[str, float | None]] = {}
-        self.converged_step: int | None = None
 
         def keep_lines() -> Iterator[bytes]:
             nonlocal seconds
@@ -146,8 +150,6 @@ class MetricsLog:
         if record.get(RESTARTS_COMPARISON):
             self.evaluations = {}
         self.evaluations |= extract_evaluations([record])
-        if self.converged_step is None and record.get(CONVERGED):
-            self.converged_step = record["step"]
 
     def __enter__(self) -> "MetricsLog":
         return self

@@ -64,6 +64,10 @@ class StoredModel(abc.ABC):
         """Raises `ValueError` unless the model has the outputs that the data needs."""
 
 
+class _SchemeLoss(functools.partial[Any]):
+    """The function of a plugin loss, with the arguments that the scheme gives it."""
+
+
 @dataclass(frozen=True, slots=True)
 class UserParts:
     """Optional overrides of a scheme. A None field defers to the scheme.
@@ -95,9 +99,10 @@ class UserParts:
             )
         model, loss = self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
-            model = make_plugin_model(scheme.model, scheme.train.seed)
+            model = _make_plugin_model(scheme.model, scheme.train.seed)
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
-            loss = scheme.train.loss.compute
+            term = scheme.train.loss
+            loss = _SchemeLoss(term.function, **term.arguments())
         return replace(self, model=model, loss=loss)
 
     def make_task(
@@ -189,8 +194,7 @@ class UserParts:
             fields["model"] = inspect_module(self.model, describe_module)
         # A plugin loss is already recorded, with its arguments, as part of the scheme.
         loss = getattr(self.loss, "torch_loss", self.loss)
-        is_plugin = isinstance(getattr(loss, "__self__", None), PluginLoss)
-        if loss is not None and not is_plugin:
+        if loss is not None and not isinstance(loss, _SchemeLoss):
             fields["train.loss"] = _describe_function(loss)
         if self.optimizer is not None:
             params = task.abstract_params()
@@ -204,7 +208,7 @@ class UserParts:
 NO_USER_PARTS = UserParts()
 
 
-def make_plugin_model(term: PluginModel, seed: int) -> Any:
+def _make_plugin_model(term: PluginModel, seed: int) -> Any:
     """Returns the model of a function that is registered with `@diamond.model`.
 
     For Flax, that is a function from `rngs` to the module. A registered function that

@@ -141,5 +141,5 @@ def test_a_plugin_loss_is_not_mistaken(x: Any, y: Any, tmp_path: Path) -> None:
 
     loss = make_term(absolute, PluginLoss)()
     with pytest.raises(ValueError, match=r"user-defined loss.*plugin model") as raised:
-        make_task(*opened(tmp_path, loss, x=x, y=y), loss=loss.compute)
+        make_task(*opened(tmp_path, loss, x=x, y=y), loss=absolute)
     assert "cross_entropy" not in str(raised.value)

@@ -185,3 +185,13 @@ def test_epochs_count_examples_after_another_batch_size(train):
     train("train.steps=9", "data.batch=32", change=True)
     with pytest.raises(SetupError, match=r"160 examples, .* train.steps=14 for"):
         train(*longer)
+
+
+def test_a_log_knows_of_convergence_until_it_returns_to_an_earlier_step(tmp_path):
+    path = tmp_path / "metrics.jsonl"
+    with MetricsLog(path, resume_step=0) as log:
+        log.write({"step": 3, "converged": True})
+    with MetricsLog(path, resume_step=3) as log:
+        assert log.converged_step == 3
+        log.rewind(2)
+        assert log.converged_step is None
