@@ -242,6 +242,7 @@ class OptimizerTraits(NamedTuple):
         learning_rate: Its schedule, if the scheme names one.
         describe: Returns what `explain` says of it.
         is_elementwise: Whether its rule is known not to depend on an array's shape.
+        for_settings: Builds the one that another `train` block gives the same model.
     """
 
     opaque: optax.GradientTransformation | None = None
@@ -251,6 +252,7 @@ class OptimizerTraits(NamedTuple):
     learning_rate: optax.Schedule | None = None
     describe: Callable[..., str] = str
     is_elementwise: bool = False
+    for_settings: Callable[..., optax.GradientTransformation] | None = None
 
 
 def refuse_pipeline_parts(*_: Any) -> PipelineParts:

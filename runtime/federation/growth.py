@@ -20,6 +20,7 @@ from diamond.runtime.federation.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.system.notes import NoteFn
+from diamond.runtime.training.saving.fit import check_former_optimizer
 from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start, check_steps_left, plan_start
 from diamond.runtime.training.schedule import make_schedule
@@ -50,6 +51,7 @@ def plan_served_start(
     schedule = replace(make_schedule(scheme.train), may_change=may_change)
     start = plan_start(step, saved, study.meta, run_dir, schedule, note)
     check_steps_left(start, study.num_steps)
+    check_former_optimizer(start, study.session.task)
     if start.changes and all(last < step for last, _ in record.former):
         record.former.append([step, record.meta])
     return start
@@ -80,9 +82,8 @@ def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity
     if hasattr(old.data, "batch") and (batch := getattr(scheme.data, "batch", None)):
         old = replace(old, data=replace(old.data, batch=batch))
     fields = identity.describe_run(old, "mesh", {})["fields"]
-    return saved | {
-        "fields": saved["fields"] | {x: fields[x] for x in ("mesh", "data")}
-    }
+    resized = {name: fields[name] for name in ("mesh", "data")}
+    return saved | {"fields": saved["fields"] | resized}
 
 
 def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:

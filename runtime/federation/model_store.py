@@ -6,7 +6,6 @@ rollback. A checkpoint also records whether its model is *common*, that is, the 
 all sites. Only a common model can be the result of the run.
 """
 
-import shutil
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,7 +18,6 @@ from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.checkpoints import copies, identity
-from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.growth import check_changes, resize_meta
@@ -65,11 +63,7 @@ class SiteStore:
     def discard(self) -> None:
         """Deletes the checkpoints of a run that has gone back to its start."""
         self.checkpoints.discard_after(-1)
-        self._forget_checksums()
-
-    def _forget_checksums(self) -> None:
-        """Deletes the checksums by which a resumed run would refuse changed data."""
-        shutil.rmtree(self._store.run.blocks, ignore_errors=True)
+        self._store.forget_checksums()
 
     def recover(self, may_have_other_data: bool = False) -> Start:
         """Cleans up after a crash, and checks the scheme, the data and the disk.
@@ -89,18 +83,16 @@ class SiteStore:
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
             updated |= store.fingerprint.digests
             is_changed = updated != fields
-            is_accepted = is_changed and (
-                may_have_other_data or is_untrained(self.checkpoints)
-            )
-            if is_accepted:
+            is_accepted = may_have_other_data or is_untrained(self.checkpoints)
+            if is_changed and is_accepted:
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
             if is_changed and has_private_files(self._scheme):
                 way_out = "have the coordinator serve with more `steps` or --refit"
             check_changes(saved, store.meta, way_out)
             changes = identity.check_identity(saved, store.meta, may_change=True)
-            if is_accepted:
-                self._forget_checksums()
+            if is_changed and is_accepted:
+                store.forget_checksums()
         store.load_checksums()
         self.checkpoints.check_free_space(self._program.abstract_state)
         self._outdated_steps = store.saved_steps if changes else set()
@@ -128,13 +120,14 @@ class SiteStore:
         step, every = int(state.step), self._scheme.train.archive
         self.checkpoints.discard_after(step)
         is_due = is_archive_due(self.checkpoints.all_steps(), step, every)
-        self._write(state, history, is_common, is_archived=is_due)
+        self._write(state, history, is_common, is_due)
 
     def _write(
-        self, state: State, history: str | None, is_common: bool, *, is_archived: bool
+        self, state: State, history: str | None, is_common: bool, is_due: bool = False
     ) -> None:
+        """Writes a checkpoint, which is kept for good if an archive `is_due`."""
         # A step that is kept for good remains so when it is written again.
-        is_archived |= self._store.run.is_archived(step := int(state.step))
+        is_archived = self._store.run.is_archived(step := int(state.step)) or is_due
         meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
         with copies.keep_backup(self.checkpoints.path(step)):
             self._store.save(state, **meta)
@@ -165,23 +158,15 @@ class ModelStore(SiteStore):
         step = int(state.step)
         if step not in self._outdated_steps and not self._has_current_scheme(step):
             meta = self.checkpoints.metadata(step)
-            self._write(
-                state, meta.get(HISTORY), bool(meta.get(IS_COMMON)), is_archived=False
-            )
+            self._write(state, meta.get(HISTORY), bool(meta.get(IS_COMMON)))
 
     def _has_current_scheme(self, step: int) -> bool:
-        return bool(self._read_meta(step).get("scheme") == self._store.meta["scheme"])
-
-    def _read_meta(self, step: int) -> dict[str, Any]:
-        """Returns a step's metadata, or none if the step is missing or damaged."""
-        try:
-            return self.checkpoints.metadata(step)
-        except CorruptCheckpointError:
-            return {}
+        scheme = self._store.meta["scheme"]
+        return [step, scheme] in self.checkpoints.list_metadata("scheme")
 
     def has_model(self, step: int) -> bool:
         """Returns whether a step is saved, with the model of all sites."""
-        return bool(self._read_meta(step).get(IS_COMMON))
+        return [step, True] in self.checkpoints.list_metadata(IS_COMMON)
 
     def read_model(self, step: int) -> list[Array] | None:
         """Returns a step's model, or None unless `has_model`."""
@@ -208,8 +193,7 @@ class ModelStore(SiteStore):
         has_ended = self._has_current_scheme(last_step)
         steps = (x for x in self.checkpoints.all_steps() if x <= last_step)
         archived = filter(self._store.run.is_archived, steps)
-        self.checkpoints.discard_after(
-            max([last_step if has_ended else step, *archived])
-        )
+        last_kept = max([last_step if has_ended else step, *archived])
+        self.checkpoints.discard_after(last_kept)
         self.checkpoints.best_step = step
-        self._write(state, None, is_common=True, is_archived=False)
+        self._write(state, None, is_common=True)

@@ -131,6 +131,7 @@ def make_optimizer(
         mask_trained=mask_trained if has_groups else None,
         describe=describe,
         is_elementwise=not is_opaque and NOT_ELEMENTWISE.keys().isdisjoint(names),
+        for_settings=lambda x: make_optimizer(x, model, override, num_stacked)[0],
     )
 
 

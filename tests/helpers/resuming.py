@@ -67,6 +67,11 @@ def list_changes(run_dir):
     return [record | {"seconds": None} for record in records]
 
 
+def count_skips(run_dir):
+    records = iter_records(run_dir / "metrics.jsonl", ["skipped_steps"])
+    return sum(record["skipped_steps"] for record in records)
+
+
 def assert_like_mesh(texts, root, *run_dirs):
     """Trains `texts` in turn on a mesh, and compares the models and logged changes."""
     for text in texts:

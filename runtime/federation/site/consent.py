@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from diamond.runtime.data.python.user_arrays import read_forms
+from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.tables.scans import to_scan
 
 # This maps a topic, such as "classes", to its names in quotes.
@@ -19,9 +20,12 @@ Names = dict[str, list[str]]
 # The audit log says in these words why the user was not asked.
 LOWER_RATE = "by the earlier consent, as only the learning rate is lower"
 _NAMES, _NEWS = "the names that leave, in full", "changed since this site last agreed"
-# This finds a scheme's constant learning rate, or the peak of its schedule.
+_NUMBER = r"\d+(?:\.\d+)?(?:e-\d+)?"
+# This finds a scheme's constant learning rate, or the peak of its schedule and any end.
+# A schedule that is written in any other way does not match, so no end is overlooked.
 _RATE = re.compile(
-    r"(\n *optimizer += \w+\(lr = (?:\w+\(peak = )?)(\d+(?:\.\d+)?(?:e-\d+)?)(?=[,)])"
+    rf"\n *optimizer += \w+\(lr = (\w+\(peak = )?(?P<rate>{_NUMBER})(?(1)"
+    rf"(, (warmup|decay_steps) = [\w .%+]+)*(, end = (?P<end>{_NUMBER}))?\)|[,)])"
 )
 
 
@@ -54,10 +58,9 @@ def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:
             names["classes"] = [target for target, _ in stats.target_counts]
             names["columns of numbers"] = layout.numbers
             names["columns of categories"] = layout.categories
-            for column, values in zip(layout.categories, stats.categories, strict=True):
-                names[f"values of {_quote(column)}"] = values
             extras = to_scan(scan).extras
-            for column, values in extras.labels.items():
+            categories = dict(zip(layout.categories, stats.categories, strict=True))
+            for column, values in {**categories, **extras.labels}.items():
                 names[f"values of {_quote(column)}"] = values
             for column, codes in extras.codes.items():
                 names[f"value labels of {_quote(column)}"] = [*codes.values()]
@@ -96,18 +99,32 @@ def covers_lower_rate(text: str, names: Names, consent: Mapping[str, Any]) -> bo
     return lowers_rate(old, new) and not describe_news("", names, consent)
 
 
+def covers_offer(old: Offer, new: Offer) -> bool:
+    """Returns whether a site that has agreed to `old` may follow `new` unasked."""
+    return (
+        (old.text == new.text or lowers_rate(old.text, new.text))
+        and (old.hosts, old.base, old.model) == (new.hosts, new.base, new.model)
+        # A site would have to send a tokenizer that the coordinator no longer has.
+        and old.tokenizer in (None, new.tokenizer)
+        # Under an older format, `privacy` may protect rows and not persons.
+        and old.format <= new.format
+    )
+
+
 def lowers_rate(old: str, new: str) -> bool:
     """Returns whether two texts with a scheme differ only in a lower learning rate.
 
     Another shape of the schedule does not count, since it could weight a round's steps
-    so that its update stems from a single batch.
+    so that its update stems from a single batch. So a peak may not fall below the end.
     """
     # A longer number may have made the printer break the call into several lines.
     texts = (re.sub(r"(?<=\()\n *|,\n *(?=\))", "", x) for x in (old, new))
-    before, after = (_RATE.split(re.sub(r",\n *", ", ", x), 1) for x in texts)
-    if len(before) == 1 or len(after) == 1:
+    old, new = (re.sub(r",\n *", ", ", x) for x in texts)
+    if not ((before := _RATE.search(old)) and (after := _RATE.search(new))):
         return False
-    return 0 < float(after.pop(2)) < float(before.pop(2)) and before == after
+    rate, end = float(after["rate"]), float(after["end"] or 0)
+    undone = new[: after.start("rate")] + before["rate"] + new[after.end("rate") :]
+    return undone == old and 0 < rate < float(before["rate"]) and rate >= end
 
 
 def _format_names(names: Names) -> list[str]:

@@ -64,9 +64,8 @@ class ConsentDialog:
         # The site itself appends the digest of an imported model's files to the
         # scheme's text. Consent to the text then covers the files, even if the
         # coordinator has left the digest out.
-        text = model_transfer.mark_scheme(offer.text, self.listing)
-        self._may_fetch &= (text, offer.hosts) == (self.text, self.hosts)
-        self.text, self.hosts, self._run = text, offer.hosts, offer.run
+        self.text = model_transfer.mark_scheme(offer.text, self.listing)
+        self.hosts, self._run = offer.hosts, offer.run
 
     def agree_to_fetch(
         self, scheme: Scheme, path: Path, policies: Collection[Policy]

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.base_copies import BaseCopy, BaseDigests
+from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.branches import check_origin
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.inputs import check_tokenizer
@@ -24,7 +24,7 @@ from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import Offer, check_plugins
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.site.audit import AuditLog
-from diamond.runtime.federation.site.consent import Earlier, lowers_rate
+from diamond.runtime.federation.site.consent import Earlier, covers_offer
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.study import BaseStudy
@@ -79,13 +79,12 @@ class SiteState:
         file: The content of the site's `site.json`.
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
-        base: The digests of the coordinator's pretrained model, if it has one.
-        num_restarts: How often the coordinator has started the run anew.
         log: The site's metrics, once `open_log` has been called.
         profiler: Traces a few steps from then on, if the user has asked for that.
     """
 
     log: MetricsLog
+    _offer: Offer  # the latest one that `take_offer` has accepted
 
     def __init__(
         self,
@@ -111,34 +110,32 @@ class SiteState:
         )
         self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None
-        self.base: BaseDigests | None = None
-        self.num_restarts = 0
+        self._first_offer: Offer | None = None
 
     def take_offer(self, offer: Offer, study: BaseStudy | None) -> bool:
         """Takes in an offer, and returns whether the site's `study` is still valid.
 
         Raises:
             SetupError: If the run or its plugins are not the expected ones, or the
-                offer differs from that of `study` in more than a lower learning rate.
+                offer differs from the first one in more than a lower learning rate.
         """
         file, dialog = self.file, self.dialog
         if file.accepted and file.run != offer.run:
             raise SetupError(f"{self.run.path} has another run; {WAY_OUT}")
         check_plugins(offer.plugins, self.options.plugins)
         self.follow_origin(offer.origin)
-        text, others = dialog.text, (dialog.hosts, self.base)
-        dialog.read_offer(offer)
-        self.base, self.tokenizer = offer.base, offer.tokenizer
-        check_tokenizer(study, self.tokenizer)
-        # `--yes` stands for the scheme that was served when `join` began, and must not
-        # let the coordinator put another in its place.
-        is_covered = text == dialog.text or lowers_rate(text, dialog.text)
-        if study and not (is_covered and others == (offer.hosts, offer.base)):
+        check_tokenizer(study, offer.tokenizer)
+        # `--yes` stands for what was served when `join` began, and must not let the
+        # coordinator put anything else in its place, even while the site has no study.
+        self._first_offer = self._first_offer or offer
+        if not covers_offer(self._first_offer, offer):
             raise SetupError(
                 "the coordinator now serves another scheme or pretrained model; join "
                 "again to see it"
             )
-        file.run, self.num_restarts = offer.run, offer.restarts
+        dialog.read_offer(offer)
+        self._offer, self.tokenizer = offer, offer.tokenizer
+        file.run = offer.run
         if (file.accepted, file.num_restarts) == (dialog.digest, offer.restarts):
             return True
         file.result = None
@@ -148,7 +145,7 @@ class SiteState:
     def open_base(self, scheme: Scheme) -> BaseCopy:
         """Returns the site's copy of any pretrained model, to be compared."""
         return BaseCopy(
-            scheme, self.options.root, self.run, self.base, self.progress.note
+            scheme, self.options.root, self.run, self._offer.base, self.progress.note
         )
 
     def _find_pending_branch(self) -> Path | None:
@@ -195,12 +192,12 @@ class SiteState:
 
     def prepare_checkpoints(self, discard: Callable[[], None]) -> None:
         """Discards the checkpoints of a run that starts anew, or copies a branch's."""
-        if self.num_restarts != self.file.num_restarts:
+        if self._offer.restarts != self.file.num_restarts:
             self.progress.note(
                 "the study starts anew, on the data that the sites have now"
             )
             discard()
-            self.file.num_restarts = self.num_restarts
+            self.file.num_restarts = self._offer.restarts
             self.file.write(self.run.path)
         elif checkpoint := self._find_pending_branch():
             copy_checkpoint(checkpoint, self.run)

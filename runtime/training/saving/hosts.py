@@ -12,6 +12,7 @@ from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import ARCHIVED
 from diamond.runtime.system.notes import NoteFn, as_warning
+from diamond.runtime.training.saving.fit import check_saved_names, trace_trained
 from diamond.runtime.training.saving.run_store import RunStore
 from diamond.runtime.training.saving.start import Start, check_steps_left, find_start
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -41,6 +42,8 @@ def start_hosts(
                 f"the checkpoint has {size} replicas over `{axis.name}`, which "
                 "--change cannot alter: resume with the same number"
             )
+    if start.changes and start.step is not None:
+        check_saved_names(source.checkpoints.open_separate(start.step).records, session)
     pin()
     if source is not store and start.step is not None:
         source.checkpoints.verify(start.step)
@@ -71,9 +74,8 @@ def _estimate_state(session: Session) -> Any:
 
     The states of exchanges are left out, since only a member's program knows them.
     """
-    task, axes = session.task, session.plan.axes
-    params = jax.eval_shape(task.init, jax.random.key(0))
-    state = {"params": params, "optimizer": jax.eval_shape(task.optimizer.init, params)}
+    state = trace_trained(session.task)
+    axes = session.plan.axes
     has_server = members.needs_server(members.find_outer_replicas(session.scheme))
     copies = 1 if has_server else math.prod(a.size for a in axes if a.is_loose)
     return jax.tree.map(

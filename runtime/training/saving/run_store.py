@@ -13,6 +13,7 @@ requests a stop, and all processes then stop after the same step.
 """
 
 import contextlib
+import shutil
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -116,6 +117,10 @@ class RunStore:
         if any(x.name.startswith("variables/") and "float" in x.dtype for x in records):
             saved = saved | {identity.HAS_STATISTICS: True}
         return saved
+
+    def forget_checksums(self) -> None:
+        """Deletes the checksums by which a resumed run would refuse changed data."""
+        shutil.rmtree(self.run.blocks, ignore_errors=True)
 
     def load_checksums(self) -> None:
         """Loads the checksums of the blocks of data that the run has read so far.

@@ -74,6 +74,11 @@ class Start:
         return _read_scheme(self.saved, self.run_dir)
 
     @property
+    def current_scheme(self) -> Scheme:
+        """The scheme with which the run goes on."""
+        return _read_scheme(self.current, self.run_dir)
+
+    @property
     def origin(self) -> Meta:
         """The metadata that says where a branch came from. Other runs have none."""
         return {
@@ -142,7 +147,7 @@ def plan_start(
     )
     start = Start(step, saved, current, changes, run_dir)
     if changes:
-        _check_messages(step, start.saved_scheme, _read_scheme(current, run_dir))
+        _check_messages(step, start.saved_scheme, start.current_scheme)
         note("\n  ".join(["the scheme has changed:", *changes]))
     if start.restarts_comparison and schedule.keep and step < schedule.total_steps:
         note(

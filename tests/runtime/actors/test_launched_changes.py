@@ -1,20 +1,29 @@
 """Launched members go on with other settings, or in a branch, as a mesh does."""
 
 import json
+import re
 import shutil
 from functools import partial
 
 import pytest
 
+from diamond.compiler.step import spikes
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.exchanges import sparse_updates
 from diamond.runtime.assembly.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import Failure, SetupError
-from diamond.runtime.storage.run_layout import BRANCHED_AT
+from diamond.runtime.storage.run_layout import BRANCHED_AT, RunDirectory
 from tests.helpers import islands, stages
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.resuming import COARSE, STEP_4, assert_like_mesh, launch, run_on_mesh
+from tests.helpers.resuming import (
+    COARSE,
+    STEP_4,
+    assert_like_mesh,
+    count_skips,
+    launch,
+    run_on_mesh,
+)
 from tests.runtime.buckets.conftest import memory as memory
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -116,6 +125,51 @@ def test_a_refused_change_loses_nothing(tmp_path):
             launch(text, run, may_change=True)
     assert launch(scheme(6, clauses=LOCAL), run).steps == 6
     assert "changed" not in (run / "metrics.jsonl").read_text()
+
+
+@pytest.mark.fast_cases("server")
+@pytest.mark.parametrize("kind", ["rounds", "stages", "server"])
+def test_no_change_drops_or_adds_a_trained_array(kind, tmp_path):
+    def scheme(layers, *settings):
+        text = write(kind, tmp_path, *settings)
+        return re.sub(r"layers = \d+", f"layers = {layers}", text)
+
+    run, branch = tmp_path / "run", tmp_path / "branch"
+    launch(scheme(3, 4), run)
+    for text in scheme(2, 8), scheme(4, 8), scheme(3, 8, "sgd(lr = 0.1)"):
+        for folder, origin in (run, None), (branch, run / STEP_4):
+            with pytest.raises(Failure, match="arrays do not match"):
+                launch(text, folder, branch_from=origin, may_change=True)
+    assert not RunDirectory(branch).list_saved_steps()
+    assert "changed" not in (run / "metrics.jsonl").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "inner",
+    [
+        "parallelism { zero(stage = 3) over chip }",
+        "replicas over chip { centralization = parameter_server }",
+    ],
+    ids=["zero", "server"],
+)
+def test_a_member_of_several_devices_changes_its_rate(inner, tmp_path):
+    groups = 'groups = [group(paths = ["*0*"], frozen = true)]' * ("zero" in inner)
+    for steps, rate in (2, 0.01), (4, 0.003):
+        text = write("rounds", tmp_path, steps, f"adam(lr = {rate})", LOCAL, groups)
+        text = text.replace("site = 2", "site = 2; chip = 2") + f"\n{inner}"
+        assert launch(text, tmp_path / "run", may_change=True).steps == steps
+
+
+@pytest.mark.slow
+def test_stages_begin_and_cease_to_skip_spikes_as_the_mesh_does(tmp_path, monkeypatch):
+    monkeypatch.setattr(spikes, "WINDOW", 8)  # Ordinary batches then give spikes.
+    parts = {4: "", 40: "skip_spikes = 1", 44: ""}
+    texts = [write("stages", tmp_path, n, train=x) for n, x in parts.items()]
+    for text in texts:
+        launch(text, tmp_path / "run", may_change=True)
+    assert_like_mesh(texts, tmp_path, tmp_path / "run")
+    assert count_skips(tmp_path / "run") > 0
 
 
 @pytest.mark.slow

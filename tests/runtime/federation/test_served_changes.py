@@ -1,10 +1,14 @@
 """A served run goes on with other settings, within what its sites have agreed to."""
 
+import contextlib
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from diamond.compiler.step import spikes
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality.exchanges import sparse_updates
@@ -14,11 +18,20 @@ from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.growth import check_changes
+from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.site import consent
+from diamond.runtime.federation.site import consent, join
 from diamond.runtime.federation.site.audit import summarize_audit
+from diamond.runtime.federation.site.state import JoinOptions, SiteState
+from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.resuming import COARSE, STEP_4, assert_like_mesh, list_changes
+from tests.helpers.resuming import (
+    COARSE,
+    STEP_4,
+    assert_like_mesh,
+    count_skips,
+    list_changes,
+)
 from tests.helpers.studies import (
     PATIENCE,
     Consortium,
@@ -36,6 +49,7 @@ pytestmark = [
 LOCAL = "consistency = local(every = 2)"
 OUTER = "consistency = local(every = 2, outer = nesterov(lr = 0.7, momentum = 0.9))"
 LONG = "adamw(lr = warmup_cosine(peak = {}, warmup = 10), weight_decay = 0.125)"
+DECAY = "sgd(lr = warmup_stable_decay(peak={}, warmup=5%, decay_steps=2, end={}))"
 
 
 def open_sites(kind, folder, monkeypatch):
@@ -101,6 +115,75 @@ def test_a_branch_with_a_change_equals_the_mesh(kind, tmp_path, monkeypatch):
     study.serve(branch_from=origins[-1] / STEP_4, may_change=True)
     assert [x.result(PATIENCE).steps for x in futures] == [12, 12]
     assert_like_mesh([first, second], tmp_path / "all", origins[-1], study.run_dir)
+
+
+@pytest.mark.fast_cases("replicas")
+@pytest.mark.parametrize("kind", ["replicas", "stages"])
+def test_the_coordinator_refuses_what_no_site_can_restore(kind, tmp_path, monkeypatch):
+    study = open_sites(kind, tmp_path, monkeypatch)
+    text = study.text
+    study.text = text.replace("steps = 12", "steps = 4")
+    study.train()
+    record = read_record(study.run_dir)
+    study.start(kill)  # This ends a coordinator that begins to wait for its sites.
+    group = 'groups = [group(paths = ["*0*"], frozen = true)]'
+    for old, new, message in [
+        ("width = 8", "width = 16", "saved with a different scheme"),
+        ("adam", "lion", "arrays do not match"),
+        ("archive = 4", group, "arrays do not match"),
+    ]:
+        study.text = text.replace(old, new)
+        with pytest.raises(SetupError, match=message):
+            study.serve(may_change=True)
+    assert read_record(study.run_dir) == record
+
+
+@pytest.mark.slow
+def test_sites_begin_to_skip_spikes_as_the_mesh_does(tmp_path, monkeypatch):
+    monkeypatch.setattr(spikes, "WINDOW", 8)  # Ordinary batches then give spikes.
+    texts = [
+        write_scheme(LOCAL, steps=4, train="precision = fp64"),
+        write_scheme(LOCAL, steps=40, train="precision = fp64; skip_spikes = 1"),
+    ]
+    study = Consortium(tmp_path, texts[0], monkeypatch)
+    study.train()
+    study.text = texts[1]
+    study.coordinator.notes.clear()
+    study.train(may_change=True)
+    assert_like_mesh(texts, tmp_path / "all", study.run_dir)
+    assert count_skips(study.run_dir) > 0
+
+
+def make_offer(optimizer):
+    text = emit_scheme(load_stored(f"train {{ optimizer = {optimizer}; clip = 1.0 }}"))
+    return Offer(text, "run", format=3, tokenizer="digest", plugins={})
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"text": make_offer("adam(lr = 0.5)").text},
+        {"hosts": 4},
+        {"base": {"weights": "other"}},
+        {"tokenizer": None},
+        {"format": 2},
+    ],
+    ids=lambda change: next(iter(change)),
+)
+def test_a_site_that_prepares_again_keeps_to_its_first_offer(
+    change, restarts, tmp_path
+):
+    first, lower = make_offer("adam(lr = 0.03)"), make_offer("adam(lr = 0.007)")
+    options = JoinOptions(root=tmp_path, run_dir=tmp_path, load=None, ask_consent=None)
+    identity = SimpleNamespace(site=0, address="127.0.0.1:1")
+    with contextlib.ExitStack() as stack:
+        state = SiteState(identity, RunDirectory(tmp_path), options, None, stack)
+        check = join._Site(state, None)._check_offer
+        for offer in first, lower, first, replace(lower, restarts=restarts):
+            check(offer)
+        with pytest.raises(SetupError, match="join again"):
+            check(replace(lower, restarts=restarts, **change))
 
 
 @pytest.mark.slow
@@ -169,6 +252,10 @@ def test_a_site_that_was_away_during_a_change_returns(
     [
         ("adam(lr = 0.01)", "adam(lr = 1e-5)", True),
         (LONG.format(0.1), LONG.format(0.0123456789012), True),
+        (DECAY.format(0.1, 0.01), DECAY.format(0.01, 0.01), True),
+        (DECAY.format(0.1, 0.01), DECAY.format(1e-30, 0.01), False),
+        (DECAY.format(0.1, 1e-7), DECAY.format(1e-8, 1e-7), False),
+        (DECAY.format(0.1, 0.01), DECAY.format(0.05, 0.0), False),
         ("adam(lr = 0.01)", "adam(lr = 0.02)", False),
         ("adam(lr = 0.01)", "adam(lr = 0.0)", False),
         ("adam(lr = 0.01)", "adam(lr = cosine(peak = 0.001))", False),
