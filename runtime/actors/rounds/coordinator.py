@@ -1,9 +1,9 @@
 """The coordinator of training in rounds; see `protocol` for terms and messages.
 
-It assigns ranks and batch shards to members, and evaluates the
-collectives of each round's *group*. With a quorum, the group exchanges without its
-slow members. These *late* members contribute to a later round instead. Afterwards they
-adopt the state of an up-to-date member, the *leader*, as new members do.
+It assigns ranks and batch shards to members, and evaluates the collectives of each
+round's *group*. With a quorum, the group exchanges without its slow members. These
+*late* members contribute to a later round instead. Afterwards they adopt the state of
+an up-to-date member, the *leader*, as new members do.
 
 A member is here a whole replica, since `teams.py` speaks for all hosts of one.
 """
@@ -423,8 +423,7 @@ class RoundCoordinator:
         outgoing = list(replies)
         for member, reply in outgoing:
             # After its instruction, a member may wait for a state, and a paced team for
-            # another team. Neither would learn of a rollback unless it was told at
-            # once.
+            # another team. Neither would learn of a rollback unless told at once.
             is_paced = self._config.is_paced and isinstance(reply, protocol.Train)
             if not is_paced and member not in self._transfers:
                 self._blocked.discard(member)

@@ -108,9 +108,8 @@ class Pacer:
         self._reports[team].append(report)
         if all(self._reports[each] for each in self._latest):
             self.step += 1
-            fields = protocol.list_reports(
-                [self._reports[x].pop(0) for x in self._latest]
-            )
+            reports = [self._reports[each].pop(0) for each in self._latest]
+            fields = protocol.list_reports(reports)
             fields |= {"posted": self._by_axis, "posted_by": self._by_host}
             self._log_event("met", step=self.step, **fields)
             self._by_axis, self._by_host = Counter(), Counter()

@@ -137,7 +137,9 @@ class Teams:
             if isinstance(message, protocol.AskForHost):
                 self._spares.add(member)
                 return self._assign_spares()
-            self._roster.admit([member])  # A site has its host without asking.
+            # A site has its host without asking. That host is free, since the loss of
+            # a site's former connection is reported before any message of its new one.
+            self._roster.admit([member])
             self._ready.add(member)
             replica = self._roster[member] // self._size
             mates = [x for x in self._ready if self._roster[x] // self._size == replica]
