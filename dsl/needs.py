@@ -58,7 +58,7 @@ class Need(Enum):
     INTERLEAVED = "`schedule = interleaved`"
     CLIPPED_CORRECTION = "`clip` beside a drift `correction`"
     SPIKED_CORRECTION = "`skip_spikes` beside a drift `correction`"
-    REDUNDANCY = "`redundancy`"
+    REDUNDANCY = "a `quorum` or other `redundancy`"
     ROBUST = "a robust mean"
     PARTITION = "`partition`"
     PLUGIN_DATA = "data from a plugin"

@@ -171,7 +171,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     Need.CLIPPED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.SPIKED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.REDUNDANCY: {
-        "stages served_stages": Cell("not yet", "every replica is needed", _USE_MESH)
+        "stages served_stages": Cell("not yet", "every replica is needed", "remove it")
     },
     # The batches of site 0, the evaluations and the final model pass by such a mean.
     Need.ROBUST: {

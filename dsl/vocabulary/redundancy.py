@@ -19,7 +19,7 @@ class Quorum(Redundancy):
     """Exchanges without the stragglers, whose updates count once they arrive.
 
     Replicas can only be late if they are separate processes, under
-    `launch --engine actors`.
+    `launch --engine actors` or `serve`.
 
     If a member freezes just after an exchange, even a quorum waits until its heartbeat
     times out.

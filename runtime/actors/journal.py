@@ -194,6 +194,8 @@ class Journal(contextlib.ExitStack):
             case "converged":
                 self.num_steps = step
                 self.metrics_log.write({"step": step, CONVERGED: True})
+            case "ended":  # A stop may come between two records.
+                self._flush_losses()
             case "saved":
                 self.saved_step = step
 

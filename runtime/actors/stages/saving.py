@@ -67,8 +67,6 @@ class SharedStageDuties(StageDuties):
         del state  # Two states may not fit on the devices.
         checkpoints.trust_frozen_of(step)
         start = recall_start(self._store, step)
-        if start.changes:
-            place.check_all_read(checkpoints, step, self.peers)
         if is_recut := place.is_recut(checkpoints, step):
             place = RecutPlace(*self._position)
         if is_recut and self.peers.rank == 0:

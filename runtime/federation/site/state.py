@@ -216,6 +216,8 @@ class SiteState:
         log = MetricsLog(self.run.metrics, start.step or 0)
         self.log = self.stack.enter_context(log)
         start.log_changes(log)
+        for change in start.changes:
+            self.progress.note(f"the scheme has changed: {change}")
         traces = self.run.profile if self.options.profiles else None
         self.profiler = Profiler(traces, num_steps, self.progress.note)
         self.stack.callback(self.profiler.close)

@@ -31,7 +31,6 @@ from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.mismatches import Records
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.checkpoints.reshard import get_state_prefix
-from diamond.runtime.processes import Peers
 from diamond.runtime.training.backends import refuse_unequal_replicas, reset_exchanges
 from diamond.runtime.training.saving.start import Start
 
@@ -204,22 +203,6 @@ class StagePlace(ReplicaPlace):
     def read(self, store: CheckpointReader, step: int, given: Arrays) -> Any:
         """Reads only this stage's arrays, and only this replica's rows."""
         return store.restore_part(step, self.abstract, given, replica=self._replica)
-
-    def check_all_read(self, store: CheckpointReader, step: int, peers: Peers) -> None:
-        """Raises `SetupError` in all hosts if none would read a trained array.
-
-        Each host reads only what it needs. So none would notice by itself that the
-        model has lost a block, or that a new optimizer has fewer moments.
-        """
-        read = set().union(*peers.all_gather(list(leaves.name_leaves(self.abstract))))
-        unread = tuple(
-            leaf
-            for leaf in store.open_separate(step).records
-            if leaf.name.startswith(("params/", "optimizer/"))
-            and not (leaf.name in read or leaf.name.endswith("/count"))
-        )
-        if unread:
-            raise mismatches.make_mismatch_error(unread, {})
 
     def is_recut(self, store: CheckpointReader, step: int) -> bool:
         """Returns whether a step has exchanges that span other stages than these."""

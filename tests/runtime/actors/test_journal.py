@@ -146,3 +146,11 @@ def test_a_pipeline_shows_its_start_without_logging_or_timing_it(tmp_path, monke
     assert shown.getvalue().startswith("step 0: held")
     [record] = read_records(run.metrics)
     assert (record["examples_per_second"], journal.steps_per_second) == (4, 0.5)
+
+
+def test_the_steps_before_a_stop_are_logged(scheme, tmp_path):
+    run = RunDirectory(tmp_path)
+    with Journal(run, scheme, 32, NoProgress()) as journal:
+        journal.log_event("met", step=1, losses=[[2.0]] * 4)
+        journal.log_event("ended", member=0)
+    assert [(x["step"], x["loss"]) for x in read_records(run.metrics)] == [(1, 2.0)]
