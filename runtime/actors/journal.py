@@ -12,7 +12,7 @@ or the host of a stage, and "lot" is the id of a batch shard.
     pushed, dropped    the parameter server accepted or rejected a gradient
     met                a round, a server update or a step of stages completed. What
                        stages have sent each other since is under "posted", by axis.
-                       "losses" and "metrics" have each replica's values, by step
+                       "losses" and "norms" have each replica's values, by step
     running, gone      a member's process started or exited
     assigned           a member was told which stage of a pipeline to compile
     joined, lost       a rank was filled or vacated
@@ -166,7 +166,7 @@ class Journal(contextlib.ExitStack):
                 self._sent_bytes[self._axis.name] += fields["num_bytes"]
             case "met":
                 self._sent_bytes.update(fields.get("posted", {}))
-                for metrics in fields.get("metrics", ()):
+                for metrics in fields.get("norms", ()):
                     self._window.add_metrics(metrics)
                 self._log_losses(step, fields["losses"])
             case "begun":

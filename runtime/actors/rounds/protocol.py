@@ -304,7 +304,8 @@ def join_parts(parts: Sequence[Any]) -> Message:
 
 def list_reports(reports: Sequence[Done]) -> dict[str, Any]:
     """Returns the fields that the event "met" has for the replicas' reports."""
-    return {n: [getattr(x, n) for x in reports] for n in ("losses", "metrics")}
+    losses = [report.losses for report in reports]
+    return {"losses": losses, "norms": [report.metrics for report in reports]}
 
 
 def encode_contributions(

@@ -256,4 +256,4 @@ def test_a_round_is_in_all_stages_or_in_none_whoever_is_lost(
     for fields in met:
         step = fields["step"] - 1
         assert fields["losses"] == [[step * replicas + x] for x in range(replicas)]
-        assert fields["metrics"] == [{SQUARED_NORM: [step * stages]}] * replicas
+        assert fields["norms"] == [{SQUARED_NORM: [step * stages]}] * replicas

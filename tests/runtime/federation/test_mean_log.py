@@ -101,7 +101,8 @@ def follow(lap=LAP, means=MEANS, given=RETURNING, first=None, num_arrays=None):
 
 @pytest.mark.slow
 def test_a_site_sends_only_the_step_that_it_has_reached():
-    assert follow() == [replace(READY, held=x) for x in ([], [[4, "a"]])]
+    ready = replace(READY, digest=make_study().digest, start=make_study().start_sketch)
+    assert follow() == [replace(ready, held=x) for x in ([], [[4, "a"]])]
 
 
 @pytest.mark.slow

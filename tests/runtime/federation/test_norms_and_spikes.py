@@ -125,7 +125,7 @@ def test_a_served_run_equals_the_mesh(name, num_sites, tmp_path, monkeypatch):
 
 def list_sent_metrics(study):
     events = map(json.loads, (study.run_dir / "events.jsonl").read_text().splitlines())
-    return [[*x] for x in [e for e in events if e["event"] == "met"][-1]["metrics"]]
+    return [[*x] for x in [e for e in events if e["event"] == "met"][-1]["norms"]]
 
 
 @pytest.mark.slow
