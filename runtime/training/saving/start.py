@@ -154,7 +154,8 @@ def plan_start(
             "evaluations now measure something else, so the best "
             "checkpoint so far will not be kept: export it now to keep it"
         )
-    identity.note_changes(saved, current, note)
+    if step <= schedule.total_steps:  # Otherwise no step would use the new length.
+        identity.note_changes(saved, current, note)
     return start
 
 

@@ -139,7 +139,7 @@ def test_a_model_has_the_sizes_of_its_weights_in_the_bucket(memory, tmp_path, ca
 def test_ray_is_refused_since_its_nodes_share_the_directory(memory, capsys):
     command = ["launch", "examples/islands.diamond", "--hosts=4", "--engine=actors"]
     assert run_guarded(diamondc, [*command, "--ray=local", "--out=s3://lab/a"]) == 2
-    assert "cannot be s3://lab/a" in capsys.readouterr().err
+    assert "nodes share the run's directory" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["explain", "compile", "compare"])
