@@ -53,7 +53,7 @@ def reopen(copy_release, tmp_path, monkeypatch):
         text = re.sub("steps += 4", "steps = 8", Path("tiny.diamond").read_text())
         (tmp_path / "study").mkdir()
         study = Consortium(tmp_path / "study", text, monkeypatch, len(expected["used"]))
-        copy_inputs(study.folder, "base")
+        copy_inputs(study.folder, "base", "words.json")
         Path("run").rename(study.run_dir)
         for site, word in enumerate(expected["used"]):
             folder = Path(f"site{site}").rename(study.site_dir(site)).parent
@@ -149,6 +149,9 @@ def test_a_stopped_served_run_goes_on(feature, reopen, call_json):
     assert_has(dataclasses.asdict(study.train()), resumed["result"])
     events = read_lines(study.run_dir / "events.jsonl")
     assert [x["step"] for x in events if x["event"] == "begun"] == [0, saved_step]
+    # The sites have not agreed to send their norms, and are not asked to.
+    assert not any(any(x.get("norms", ())) for x in events)
+    assert not any("changed since" in text for text in study.shown)
     assert 0 < saved_step < resumed["result"]["steps"]
     assert_weights(study.run_dir, resumed["weights"], atol=1e-5)
     assert_status(study.run_dir, resumed["status"], call_json)
