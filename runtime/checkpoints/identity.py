@@ -67,7 +67,7 @@ def describe_run(
     scheme: Scheme,
     engine: str,
     digests: Mapping[str, str],
-    user_parts: Mapping[str, str] | None = None,
+    user_parts: Mapping[str, str] = {},
 ) -> Meta:
     """Returns the metadata to store with a run's checkpoints.
 
@@ -87,7 +87,6 @@ def describe_run(
         '0'
     """
     text = emit_scheme(scheme)
-    user_parts = user_parts or {}
     fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
     schedules: set[str] = set()
     optimizer = user_parts.get(OPTIMIZER_FIELD)
