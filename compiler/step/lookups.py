@@ -1,4 +1,11 @@
-"""Finds the rows that a loss looks up, without running the model or having a table."""
+"""Finds the rows that a loss looks up, without running the model or having a table.
+
+The loss is traced with a stand-in for each embedding table, which records the ids that
+it is asked for. Those may not depend on parameters, so the rest of the model is dead
+code, and what remains is a cheap function from a batch to its rows. `count_lookups`
+checks that while a scheme is planned. In each step, a `Router` runs the function on the
+host, and tells each device which rows it has to send and to receive.
+"""
 
 import contextlib
 import math

@@ -24,8 +24,9 @@ from diamond.runtime.checkpoints.stacks import BLOCKS_KEY, SEPARATE
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.notes import as_warning
+from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.saving.run_store import describe_session
-from diamond.runtime.training.schedule import crosses_multiple
+from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import Session
 
 
@@ -49,6 +50,7 @@ class StageJob(Job):
         self.hosted = hosted._replace(scheme=hosted.split_stages(session.scheme))
         self.store.meta |= describe_session(replace(session, scheme=self.hosted.scheme))
         self.store.meta[BLOCKS_KEY] = SEPARATE
+        self._find_due = RunController(make_schedule(session.scheme.train)).find_due
 
     @functools.cached_property
     def parts(self) -> tuple[StagePart, ...]:
@@ -90,9 +92,7 @@ class StageJob(Job):
 
     def ends_round(self, clock: int) -> bool:
         """Also ends a round for a checkpoint or an evaluation, at its exact step."""
-        train = self.session.scheme.train
-        periods = train.checkpoint, train.archive, train.evaluate
-        is_due = any(crosses_multiple(clock, clock + 1, every) for every in periods)
+        is_due = any(self._find_due(clock, clock + 1))
         return is_due or self.hosted.num_replicas == 1 or super().ends_round(clock)
 
     def count_wire_bytes(self) -> dict[str, float]:
