@@ -117,7 +117,7 @@ class SiteStageDuties(StageDuties):
         if not count or self._site >= self._study.num_stages:
             return self._data.held_out()
         if self._held_out is None and self._site == 0:
-            self._held_out = self._post(0, EXAMPLES, self._data.held_out())
+            self._held_out = self._post(0, EXAMPLES, self._study.read_held_out())
         elif self._held_out is None:
             arrays = self.mailbox.take(0, EXAMPLES).arrays
             shapes = make_batch_shapes(self._shapes, count)
@@ -127,7 +127,7 @@ class SiteStageDuties(StageDuties):
     def _post_shards(self, first: int) -> Batch:
         """Sends each replica its shard of a batch, and returns the `first` shard."""
         shards = [
-            self._post(replica, BATCH, self._study.job.read_shard(first + replica))
+            self._post(replica, BATCH, self._study.read_shard(first + replica))
             for replica in range(self._study.num_replicas)
         ]
         return shards[0]

@@ -22,10 +22,12 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.members import find_outer_replicas
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.preflight import list_evaluated, preflight
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.checkpoints import identity, leaves
+from diamond.runtime.data import Batch
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import DataError, wrap_value_errors
@@ -131,6 +133,19 @@ class StageStudy(BaseStudy):
         self.get_program, self.get_exchanges = get_program, get_exchanges
         with wrap_value_errors():
             self.timetable: Timetable = plan_posts(job, get_program)
+
+    @property
+    def has_own_data(self) -> bool:
+        """Whether the first site of each replica reads data, and not only site 0."""
+        return find_outer_replicas(self.session.scheme).redundancy is not None
+
+    def read_shard(self, shard_id: int) -> Batch:
+        """Reads a replica's share of a batch, at a site that has data."""
+        return self.job.read_shard(shard_id)
+
+    def read_held_out(self) -> Batch:
+        """Reads the held-out examples, at a site that has data."""
+        return self.session.data.held_out()
 
     def ends_round(self, step: int) -> bool:
         """Also ends a round whose batches would take too much of a site's memory."""
