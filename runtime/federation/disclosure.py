@@ -18,6 +18,7 @@ from diamond.runtime.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.inputs import encode_inputs, name_inputs
 from diamond.runtime.federation.stages.disclosure import (
     IN_GENERAL,
+    OPTIONAL,
     list_stage_disclosures,
 )
 from diamond.runtime.federation.stages.study import StageStudy
@@ -71,9 +72,9 @@ def describe_study(
     match preview:
         case None:
             is_stage = find_served_pipeline(scheme, num_hosts)
-            lines += _indent(IN_GENERAL if is_stage else _WITHOUT_PREVIEW)
+            lines += _indent(IN_GENERAL + OPTIONAL if is_stage else _WITHOUT_PREVIEW)
         case _, StageStudy() as stages:
-            lines += _indent(list_stage_disclosures(stages, site))
+            lines += _indent([*list_stage_disclosures(stages, site), *OPTIONAL])
         case data, Study() as study:
             statistics = describe_statistics(scheme, data, has_digests=False)
             lines += _indent(list_disclosures(study, statistics, policies))

@@ -19,6 +19,7 @@ from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
+from diamond.runtime.federation.stages.disclosure import OPTIONAL
 from diamond.runtime.hub.imported.folder import Listing
 
 
@@ -36,6 +37,7 @@ class ConsentDialog:
         listing: The files of the offered model, if the scheme imports one.
         hosts: The offer's number of sites, if they are the stages of replicas.
         norms: Those of `list_sent_norms` that the user has agreed to.
+        optional: Those of a stage's `OPTIONAL` lines that the user has agreed to.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class ConsentDialog:
         self.listing: Listing = {}
         self.hosts: int | None = None
         self.norms: dict[str, str] = {}
+        self.optional: list[str] = []
         self._may_fetch = False
 
     @property
@@ -100,11 +103,14 @@ class ConsentDialog:
         names = consent.list_names(scan, preprocessing)
         run, digest = self._run, self.digest
         earlier = self._audit.find_consent(run)
-        self.norms = disclosure.list_sent_norms(scheme, policies)
-        # A site that has joined this run without sending its norm goes on without it,
-        # since the run should not stop and ask for the sake of its log.
-        if earlier and self.norms.get(SQUARED_NORM, "") not in earlier.get("text", ""):
-            text = text.replace(f"\n  {self.norms.pop(SQUARED_NORM)}", "")
+        norms = disclosure.list_sent_norms(scheme, policies)
+        # A site that has joined this run without one of these lines goes on without it,
+        # since the run should not stop and ask for what training does not need.
+        for line in (*OPTIONAL, norms.get(SQUARED_NORM)):
+            if earlier and line and f"\n  {line}" not in earlier.get("text", ""):
+                text = text.replace(f"\n  {line}", "")
+        self.norms = {key: x for key, x in norms.items() if f"\n  {x}" in text}
+        self.optional = [x for x in OPTIONAL if f"\n  {x}" in text]
         news = consent.describe_news(text, names, earlier) if earlier else ""
         covers = earlier.get("scheme") == digest and not news
         if consent.covers_lower_rate(text, names, earlier):

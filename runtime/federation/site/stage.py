@@ -99,7 +99,8 @@ class StageSite:
         self.study, self._site, self._stage = study, site, site % study.num_stages
         self._program = study.get_program(self._stage)
         self._own = self._program.island.program
-        sent = [*list_stage_disclosures(study, site), *state.dialog.norms.values()]
+        sent = [*list_stage_disclosures(study, site), *state.dialog.optional]
+        sent += state.dialog.norms.values()
         about = {STAGE: self._stage, DISCLOSURES: sent}
         store = dataclasses.replace(
             study.job.store,

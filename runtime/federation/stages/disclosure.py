@@ -37,6 +37,13 @@ IN_GENERAL = (
     "among any replicas of a stage, its updates, and its parameters for evaluations",
     "the trained parameters of each stage, at the end",
 )
+PACE = (
+    "now and then, for `status`: the kind of its device, how long it computes and "
+    "waits, and the rates of its link"
+)
+# A run can do without what these lines name, so a site whose stored consent lacks one
+# sends none of it. A line is recognized by its wording, which must therefore stay.
+OPTIONAL = (PACE,)
 
 
 def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
