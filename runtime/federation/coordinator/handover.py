@@ -92,6 +92,8 @@ class Handover:
         """
         record, reception = self._record, self.reception
         self._are_replicas = read is not None
+        # No step is at stake any more, and an upload also goes on in a new connection.
+        reception.hub.end_holds()
         if away := self._list_missing() - {x.site for x in reception.list_ready()}:
             names = reception.label(*sorted(away))
             reception.note(f"training has ended; waiting for site {names}, or Ctrl-C")

@@ -14,6 +14,7 @@ from typing import Any
 
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.protocol import Fail, Hello, SiteReady
@@ -64,9 +65,15 @@ class Roster:
         finally:
             write_presence(self._run_dir)
 
+    def _is_absent(self, guest: Guest) -> bool:
+        """Returns whether a connection is only kept for its site's return."""
+        is_ready = guest.saved is not None  # No other connection is held.
+        return is_ready and self._reception.hub.get_absence(guest.connection) > 0
+
     def _publish(self) -> None:
         with self._lock:
             guests = list(self._reception.guests.values())
+            guests = [guest for guest in guests if not self._is_absent(guest)]
             agreed = {guest.site: guest.connection in self._agreed for guest in guests}
             if agreed != self._published:
                 write_presence(self._run_dir, has_agreed=agreed, least=self._min_sites)

@@ -11,7 +11,7 @@ end, and at `site.py`, a site's end. A connection comes about in these steps:
    that fails, `causes.py` says why, with one of the errors in `errors.py`.
 4. Both ends run a `Stream` (`stream.py`), which cuts messages into frames
    (`frames.py`), goes on after a break, and notices when the other end falls silent
-   (`silence.py`).
+   (`silence.py`). It may then wait for that end's return (`hold.py`).
 5. A large message goes in verified pieces (`transfers.py`) to the receiver's disk
    (`spool.py`), so that it also goes on after a restart.
 

@@ -24,6 +24,14 @@ class ForeignServerError(UnreachableError):
     """
 
 
+class ClosedError(Exception):
+    """One of the ends has closed the stream on purpose."""
+
+
+class AbsentError(Exception):
+    """The coordinator has stopped waiting for a site, which may connect anew."""
+
+
 class TransferError(ConnectionError):
     """A large message has failed in a way that a new connection can mend."""
 

@@ -26,6 +26,8 @@ from diamond.runtime.federation.network.addresses import (
 )
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import (
+    AbsentError,
+    ClosedError,
     RefusedError,
     TransferError,
     clean_text,
@@ -33,7 +35,7 @@ from diamond.runtime.federation.network.errors import (
 from diamond.runtime.federation.network.frames import Windows
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.spool import Spool
-from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.system.background import repeat_in_background
 
@@ -212,10 +214,30 @@ class Hub:
         if found := self._connections.get(connection):
             found.stream.expect(kind, name)
 
+    def hold(self, connection: int) -> None:
+        """Keeps a connection through any outage, as `hold.py` describes.
+
+        It still ends if its site connects anew, or is dropped or revoked.
+        """
+        if found := self._connections.get(connection):
+            label = self._authority.label(found.site)
+            found.stream.hold.begin(f"site {label}", self._note)
+
+    def end_holds(self) -> None:
+        """Has the timeout apply to all connections again, so absent sites are lost."""
+        for stream in list(self._latest.values()):
+            stream.hold.is_active = False
+
+    def get_absence(self, connection: int) -> float:
+        """Returns the seconds since a held connection would have been lost, or 0."""
+        found = self._connections.get(connection)
+        return found.stream.hold.absence if found else 0.0
+
     def is_stalled(self, connection: int, since: float, patience: float) -> bool:
         """Returns whether no message has made progress for `patience` seconds.
 
         Both directions count. The wait begins no earlier than the monotonic `since`.
+        On a held connection, it begins anew after each outage.
         """
         found = self._connections.get(connection)
         moved_at = found.stream.moved_at if found else since
@@ -223,6 +245,9 @@ class Hub:
         # Only a site's heartbeats tell how its download goes, and they may be too rare.
         if found and seconds > patience / 2:
             found.stream.hurry(math.inf)
+        if found and found.stream.hold.is_active:
+            first, latest = found.stream.hold.contact
+            seconds = latest - max(since, moved_at, first)
         return seconds > patience
 
     def abandon_transfers(self) -> None:
@@ -242,11 +267,12 @@ class Hub:
             connection: The connection's number. Its next event is its loss.
             reason: Why the site is dropped, as a phrase that can follow "site 2". It is
                 sent to the site, which raises `RefusedError` with it and does not dial
-                again.
+                again. Only an absent site gets a `ConnectionError`, and connects anew.
         """
         if found := self._connections.get(connection):
             found.is_muted = True
-            found.stream.end(RefusedError(reason))
+            error = AbsentError if found.stream.hold.absence else RefusedError
+            found.stream.end(error(reason))
 
     def hurry(self, connection: int, patience: float) -> None:
         """Asks a site for a heartbeat, and ends its connection early if none comes.
@@ -306,13 +332,11 @@ class Hub:
                 elif self._proofs.get(site) != (names[rpc.RESUMES_KEY], certificate):
                     context.abort(grpc.StatusCode.ABORTED, "it has started anew")
                 stream = self._latest[site]
+                # The return of an absent site is announced by its hold.
+                is_news = rpc.RESUMES_KEY in names and not stream.hold.absence
                 answers = stream.write_frames()
                 stream.attach(_read_until_break(frames), context.cancel)
-        if (
-            rpc.RESUMES_KEY in names
-            and not stream.ending
-            and self._break_notes.allows()
-        ):
+        if is_news and not stream.ending and self._break_notes.allows():
             label = self._authority.label(site)
             self._note(f"site {label} has connected again, and goes on where it was")
         yield from answers
@@ -379,6 +403,8 @@ class Hub:
         match ending:
             case RefusedError() | ValueError():
                 return clean_text(str(ending)), True
+            case AbsentError():
+                return clean_text(str(ending)), False
             case MemoryError():
                 return "sent a message that does not fit in memory", True
             case TransferError():

@@ -42,6 +42,8 @@ class Silence:
         self.broken_after = math.inf
         # This is how long the present silence had lasted when a beat was asked for.
         self._asked_after = math.inf
+        # This is how long it had lasted when the latest of its calls broke.
+        self._redialed_after = 0.0
 
     def add(self, seconds: float) -> None:
         """Lets time pass."""
@@ -56,8 +58,21 @@ class Silence:
         self._asked_after = self.broken_after = math.inf
 
     def note_break(self) -> None:
-        """Notes that a call has broken, unless one has before in this silence."""
+        """Notes that a call has broken. `broken_after` keeps a silence's first."""
         self.broken_after = min(self.broken_after, self.seconds)
+        self._redialed_after = self.seconds
+
+    def was_reset(self, peer_timeout: float) -> bool:
+        """Returns whether this silence has begun with a broken call."""
+        # A later break comes from the site's own attempt to end the silence.
+        return self.broken_after < REDIAL_SHARE * peer_timeout
+
+    def is_call_stale(self, timeout: float, peer_timeout: float) -> bool:
+        """Returns whether a site should give up its present call for a new one."""
+        if self.broken_after == math.inf:
+            return self.seconds >= REDIAL_SHARE * peer_timeout
+        # A new call may fall silent too. It gets as long as a first one to answer.
+        return self.seconds - self._redialed_after >= timeout
 
     def ask(self) -> bool:
         """Returns whether to ask for a beat, which happens once in each silence."""

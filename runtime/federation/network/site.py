@@ -9,7 +9,6 @@ import hashlib
 import os
 import queue
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +20,7 @@ from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
 from diamond.runtime.federation.network.causes import explain_failure
 from diamond.runtime.federation.network.errors import (
+    ClosedError,
     ForeignServerError,
     RefusedError,
     clean_text,
@@ -28,7 +28,7 @@ from diamond.runtime.federation.network.errors import (
 from diamond.runtime.federation.network.invitation import Invitation, read_invitation
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.spool import Spool
-from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.storage import files
 
@@ -37,6 +37,9 @@ MAX_PEM_BYTES = 2**14
 # A broken call is replaced at once. If that fails, the next attempts are this far
 # apart.
 RETRY_SECONDS = 0.5
+# While the coordinator is absent, the pause grows by this share of its absence, up to a
+# limit. An outage thus lasts only a little longer than its cause.
+RETRY_SHARE, MAX_RETRY_SECONDS = 0.05, 10.0
 # These statuses come from the network. Any other is the coordinator's last word.
 _BROKEN = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED
 
@@ -317,7 +320,8 @@ class Connection:
                     self._last_cause = str(cause)
                     self._note(f"{cause}; trying again")
         if not has_answered:
-            time.sleep(RETRY_SECONDS)
+            pause = RETRY_SECONDS + RETRY_SHARE * self._stream.hold.absence
+            self._stream.wait_for_end(min(pause, MAX_RETRY_SECONDS))
 
     def __enter__(self) -> Self:
         return self
@@ -350,6 +354,17 @@ class Connection:
     def expect(self, kind: str, name: str) -> None:
         """Has the next message of a kind complete the spool's file `name`."""
         self._stream.expect(kind, name)
+
+    def hold(self) -> None:
+        """Keeps the connection through any outage, as `hold.py` describes.
+
+        It still ends once a coordinator answers that does not have it any more.
+        """
+        self._stream.hold.begin("the coordinator", self._note)
+
+    def end_hold(self) -> None:
+        """Has the timeout apply again."""
+        self._stream.hold.is_active = False
 
     def abandon_transfer(self) -> None:
         """Ends the connection at once if closing it would wait for a transfer."""

@@ -7,7 +7,7 @@ end starts with a BEAT, and then beats often enough that the other does not time
 A stream outlives the gRPC *call* that carries it. If the network breaks the call, the
 site makes a new one. Each end's first BEAT then says how many frames it has read, and
 the other goes on from there. No message is lost or repeated, so the owners notice
-nothing.
+nothing. A stream that is held (`hold.py`) waits for that call without any limit.
 """
 
 import collections
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from diamond.runtime.actors.messages import MalformedError, Message
 from diamond.runtime.federation.network import limits, traffic
-from diamond.runtime.federation.network.errors import TransferError
+from diamond.runtime.federation.network.errors import ClosedError, TransferError
 from diamond.runtime.federation.network.frames import (
     BEAT,
     BEAT_FIELDS,
@@ -32,11 +32,8 @@ from diamond.runtime.federation.network.frames import (
     SentFrames,
     Windows,
 )
-from diamond.runtime.federation.network.silence import (
-    BEATS_PER_TIMEOUT,
-    REDIAL_SHARE,
-    Silence,
-)
+from diamond.runtime.federation.network.hold import Hold
+from diamond.runtime.federation.network.silence import BEATS_PER_TIMEOUT, Silence
 from diamond.runtime.federation.network.transfers import CheckFn, Transfers
 
 MIN_BEAT_SECONDS = 0.05
@@ -48,10 +45,6 @@ TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
 LAST_WORDS_SECONDS = 5.0
 # An end confirms frames this often in a window, so that its peer never has to pause.
 BEATS_PER_WINDOW = 4
-
-
-class ClosedError(Exception):
-    """One of the ends has closed the stream on purpose."""
 
 
 class _Call(NamedTuple):
@@ -82,6 +75,7 @@ class Stream:
         ending: Why the stream has ended, or None while it is open.
         moved_at: The monotonic time at which a message last made progress, in either
             direction. Heartbeats do not count.
+        hold: Lets the owner keep the stream open beyond its timeout.
     """
 
     def __init__(
@@ -102,6 +96,7 @@ class Stream:
         self._redial = redial
         self.ending: Exception | None = None
         self.moved_at = -math.inf
+        self.hold = Hold()
         self._threads = [
             threading.Thread(target=work, daemon=True)
             for work in (self._read, self._decode, self._watch)
@@ -197,7 +192,8 @@ class Stream:
     def begin_close(self) -> None:
         """Has the stream end with a BYE, once the peer has read all that is queued.
 
-        If the peer stops reading, the stream ends after the timeout.
+        If the peer stops reading, the stream ends after the timeout. An absent peer is
+        not waited for.
         """
         with self._changed:
             self._is_closing = self._must_ask_last = True
@@ -214,9 +210,9 @@ class Stream:
             self._changed.wait_for(lambda: self._has_answer or self.ending is not None)
             return self._has_answer
 
-    def wait_for_end(self) -> None:
-        """Blocks until the stream has ended."""
-        self._has_ended.wait()
+    def wait_for_end(self, seconds: float | None = None) -> None:
+        """Blocks until the stream has ended, or for at most `seconds`."""
+        self._has_ended.wait(seconds)
 
     def end(self, ending: Exception) -> None:
         """Ends the stream at once, unless it has ended. What is queued is lost."""
@@ -416,6 +412,7 @@ class Stream:
     def _hear(self, frame: bytes) -> None:
         """Ends the present silence, and counts a frame or acts on it."""
         self._silence.end(self._timeout)
+        self.hold.note_frame(self._timeout)
         size = len(frame)
         self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
         if frame.startswith(DATA):
@@ -469,14 +466,15 @@ class Stream:
             if patience is not None and silence.ask():
                 self._must_ask = True
                 self._changed.notify_all()
-            redial_after = REDIAL_SHARE * self._peer_timeout
-            # A later break comes from the site's own attempt to end the silence.
-            was_reset = silence.broken_after < redial_after
+            was_reset = silence.was_reset(self._peer_timeout)
             limit = timeout
             if not (self.transfers.is_under_way or self._sent.has_transfer):
                 limit = silence.shorten(timeout, patience, was_reset=was_reset)
-            if silence.seconds >= limit or self._stalled_seconds >= timeout:
+            is_lost = silence.seconds >= limit or self.hold.absence > 0
+            if is_lost and self.hold.is_active and not self._is_closing:
+                self.hold.add_absence(tick)
+            elif is_lost or self._stalled_seconds >= timeout:
                 self.end(EOFError() if was_reset else TimeoutError(limit))
-            is_stale = silence.seconds >= redial_after and not self.is_broken
+            is_stale = silence.is_call_stale(timeout, self._peer_timeout)
         if self._redial and self._has_answer and is_stale:
             self._call.cancel()

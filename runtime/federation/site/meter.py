@@ -92,6 +92,14 @@ class MeteredLink:
         """Keeps the next message of a kind on disk, so that it outlasts a restart."""
         self._connection.expect(kind, kind)
 
+    def hold(self) -> None:
+        """Has `receive` wait through any outage of the network."""
+        self._connection.hold()
+
+    def end_hold(self) -> None:
+        """Has `receive` fail again if the coordinator falls silent."""
+        self._connection.end_hold()
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return self._connection.has_message()
