@@ -130,6 +130,10 @@ class StageSite:
             SiteStageDuties, study, self._store, lambda: guard.history, progress
         )
         member = make_stage_member(study.job, site, duties, self._state.profiler)
+        # A new connection would send all stages back to a checkpoint. But a site that
+        # has the result has nothing to lose, and its coordinator may be gone for good.
+        if self._state.file.result is None:
+            link.hold()
         try:
             with explain_out_of_memory(lambda: self._own.plan):
                 while True:
@@ -140,6 +144,7 @@ class StageSite:
                         pass
         except FinishedError as finished:
             [finish] = finished.args
+        link.end_hold()
         progress.stop()
         require(is_sound(finish), "more after the last step")
         self._state.keep_result(None)
