@@ -6,12 +6,13 @@ the host. Each distinct set of due exchanges therefore gets a separate executabl
 compiled on first use, and no collective has to be wrapped in a `lax.cond`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
 import jax
 import numpy as np
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
@@ -145,15 +146,34 @@ class Executables:
         _, frozen = self.frozen.split(jax.tree.unflatten(treedef, leaves))
         return self.frozen.join_state(arrays, frozen)
 
-    def _load_params(self, load: Callable[[Params], Params], key: jax.Array) -> Params:
-        """Loads the pretrained parameters, and initializes only the others."""
-        init = self._lowering.init_params
-        targets = jax.tree.map(
+    def _trace_params(self, key: jax.Array) -> Any:
+        """Returns the shapes and shardings of one replica's parameters."""
+        return jax.tree.map(
             lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s),
-            jax.eval_shape(init, key),
+            jax.eval_shape(self._lowering.init_params, key),
             self._param_shardings,
         )
-        leaves, treedef = jax.tree.flatten(load(targets))
+
+    def init_selected(self, paths: Collection[str], key: jax.Array) -> dict[str, Any]:
+        """Returns some initial parameters by their paths, and allocates no others."""
+        order = [tensor.path for tensor in self._context.plan.tensors]
+        targets = dict(
+            zip(order, jax.tree.leaves(self._trace_params(key)), strict=True)
+        )
+        params = {path: targets[path] for path in paths}
+        if load := self._context.task.load_weights:
+            params = flatten_mapping(load(unflatten_mapping(params, sep="/")), sep="/")
+        missing = {
+            order.index(path): x.sharding
+            for path, x in params.items()
+            if not isinstance(x, jax.Array)
+        }
+        initial = self._init_leaves(missing, key) if missing else {}
+        return params | {order[i]: x for i, x in initial.items()}
+
+    def _load_params(self, load: Callable[[Params], Params], key: jax.Array) -> Params:
+        """Loads the pretrained parameters, and initializes only the others."""
+        leaves, treedef = jax.tree.flatten(load(self._trace_params(key)))
         missing = {
             i: x.sharding for i, x in enumerate(leaves) if not isinstance(x, jax.Array)
         }

@@ -86,9 +86,14 @@ def find_missing_weights(path: Path) -> str | None:
         more = format_count(len(missing) - 1, "other shard")
         return f"has no `{missing[0]}`" + (f" and lacks {more}" if missing[1:] else "")
     for file in files:
-        if _read_head(file, len(LFS_POINTER)) == LFS_POINTER:
+        if not is_downloaded(file):
             return f"has a pointer in place of `{file.name}`: run `git lfs pull`"
     return None
+
+
+def is_downloaded(file: Path) -> bool:
+    """Returns whether a file exists, and is more than Git's pointer to its content."""
+    return file.is_file() and _read_head(file, len(LFS_POINTER)) != LFS_POINTER
 
 
 def _list_weight_files(directory: Path) -> list[Path]:

@@ -74,6 +74,7 @@ def open_session(
     descriptions: Descriptions | None = None,
     rules: Rules | None = None,
     lacks_weights: bool = False,
+    may_lack_shards: bool = False,
 ) -> Session:
     """Loads a scheme's data, initializes the devices and builds the task.
 
@@ -102,6 +103,8 @@ def open_session(
             those that `run_dir` implies.
         lacks_weights: Whether a pretrained transformer is known by its `config.json`
             alone. Such a session can be explained and compiled, but not trained.
+        may_lack_shards: Whether files of its weights may be missing. Only the
+            parameters in the other files can then be loaded.
 
     Raises:
         SetupError: If devices are missing, or the processes cannot divide the mesh or
@@ -133,6 +136,7 @@ def open_session(
         parts = models.add_imported(scheme, root, user_parts)
     rules = rules or loading.read_rules(run_dir, peers)
     options = ReadOptions(root, log=note, rules=rules, lacks_weights=lacks_weights)
+    options = replace(options, may_lack_shards=may_lack_shards)
     scheme = loading.keep_old_scheme(scheme, options)
     data, template = loading.load_data(
         scheme, options, user_data, peers, policies, user_parts, descriptions

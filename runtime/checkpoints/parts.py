@@ -9,6 +9,7 @@ same way, one process can write a checkpoint whose arrays reach it one after ano
 
 import hashlib
 import json
+import secrets
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import astuple, replace
 from pathlib import Path
@@ -122,23 +123,44 @@ class PartStore(CheckpointStore):
 
 
 class StreamedStore(CheckpointStore):
-    """Saves one state that is never in memory as a whole.
+    """Saves states that are never in memory as a whole.
 
     The state that `save` gets supplies only the names, types and shapes.
 
     Args:
         directory: The checkpoint directory.
-        values: Yields each of those names with its array, in any order.
+        frozen_names: The arrays that are the same in all states, and are stored once.
+        iter_frozen: Yields those, each under the result of `to_stored_name`.
+
+    Attributes:
+        values: Yields each other name with its array, in any order. The caller sets it
+            before each save.
     """
 
-    def __init__(self, directory: Path, values: Iterable[tuple[str, Any]]) -> None:
+    values: Iterable[tuple[str, Any]]
+
+    def __init__(
+        self,
+        directory: Path,
+        frozen_names: Collection[str],
+        iter_frozen: Callable[[], Iterable[tuple[str, Any]]],
+    ) -> None:
         super().__init__(directory)
-        self._values = values
+        self._iter_frozen = iter_frozen
+        # A digest is known only once the values have passed. A random name also keeps a
+        # step from referring to other weights than its own.
+        name = f"frozen-{secrets.token_hex(8)}"
+        self._reference = frozen.Reference(name, tuple(sorted(frozen_names)))
+
+    def _split_frozen(self, arrays: Arrays) -> tuple[frozen.Reference, Arrays]:
+        names = self._reference.leaves
+        return self._reference, {frozen.to_stored_name(x): arrays[x] for x in names}
 
     def _write_arrays(
         self, path: Path, arrays: Arrays, content: Manifest, max_bytes: int | None
     ) -> tuple[Manifest, Callable[[], None]]:
         orbax_writer.write_layout(path, sorted(arrays))
-        for name, array in self._values:
+        is_frozen = path.parent.name == self._reference.directory
+        for name, array in self._iter_frozen() if is_frozen else self.values:
             orbax_writer.write_arrays(path, {name: array}, {})
         return content, lambda: None

@@ -43,6 +43,8 @@ class ReadOptions:
             Classes of images are numbered like them.
         lacks_weights: Whether zeros take the place of the weights in the directory of
             a pretrained transformer, for a session that is never trained.
+        may_lack_shards: Whether that directory may lack files of weights, for a machine
+            that loads only some of the parameters.
         has_persons: Whether the training examples of a table are the persons that its
             `group` names, since differential privacy protects those (`persons.py`).
         is_masked: Whether the sites add up their statistics under masks, so that only
@@ -64,3 +66,4 @@ class ReadOptions:
     head_labels: tuple[str, ...] = ()
     has_persons: bool = False
     is_masked: bool = False
+    may_lack_shards: bool = False

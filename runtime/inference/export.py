@@ -2,7 +2,8 @@
 
 The output is a single safetensors file or, for a transformer or an imported model, a
 directory that `transformers`, timm or `peft` (for LoRA adapters) can load. Only the run
-directory is needed, not the training data or the original devices.
+directory is needed, not the training data or the original devices. A run of served
+stages may also need its pretrained model, unless only the adapters are exported.
 """
 
 import json
@@ -91,7 +92,7 @@ def export_weights(
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
-    run = read_run(run_dir)
+    run = read_run(run_dir, needs_base=not adapter)
     scheme = run.scheme
     if to.suffix.lower() == ".csv":
         if adapter or dtype:

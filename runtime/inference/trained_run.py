@@ -32,6 +32,7 @@ from diamond.runtime.hub.front_ends import (
 )
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.open import read_graph
+from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
@@ -101,7 +102,9 @@ class TrainedRun(NamedTuple):
             ) from error
 
 
-def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
+def read_run(
+    run_dir: Path, *, allows_ensemble: bool = False, needs_base: bool = True
+) -> TrainedRun:
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
     `run_dir` may also be the directory of one of the run's checkpoints, which is then
@@ -110,7 +113,11 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
     Diverged replicas are averaged. If the scheme sets `average`, the weights averaged
     over training steps are used instead of the raw parameters.
 
+    A checkpoint of served stages may omit the frozen pretrained parameters. With
+    `needs_base`, they are read from the pretrained model's folder.
+
     Raises:
+        DataError: If that folder is needed, and lacks a file.
         SetupError: If there is no usable checkpoint, or an ensemble is not allowed.
     """
     run_dir, named_step = split_checkpoint(run_dir)
@@ -154,6 +161,8 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
     ensemble = find_ensemble_axis(make_mesh_axes(scheme)) if allows_ensemble else None
     members = [None] if ensemble is None else range(ensemble.size)
     tensors, *others = (read_weights(reader, step, member) for member in members)
+    if needs_base and OMITTED in meta:
+        tensors.update(Omitted(**meta[OMITTED]).read(scheme, run_dir))
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
     return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, tuple(others))
 

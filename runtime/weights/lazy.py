@@ -8,10 +8,13 @@ stacking until the slice is known.
 
 import mmap
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+
+from diamond.runtime.failures import DataError
 
 
 class LazyTensor(Protocol):
@@ -51,6 +54,21 @@ class LazyStack:
         inner_index = slices[: self.dim] + slices[self.dim + 1 :]
         selected = self.tensors[slices[self.dim]]
         return np.stack([tensor[inner_index] for tensor in selected], self.dim)
+
+
+@dataclass(frozen=True)
+class AbsentTensor:
+    """A tensor whose file is missing. It can be planned with, but never read."""
+
+    name: str
+    shape: tuple[int, ...]
+
+    def __getitem__(self, index: Any) -> Any:
+        """Raises `DataError`, even if the file has arrived by now."""
+        raise DataError(
+            f"the file of the pretrained `{self.name}` was missing when this command "
+            "began: run it again"
+        )
 
 
 def release_pages(tensor: LazyTensor) -> None:

@@ -18,6 +18,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.dsl.check.pretrained_files import is_downloaded
 from diamond.dsl.vocabulary.hub.hugging_face import INDEX_FILE, SINGLE_FILE
 from diamond.runtime.failures import DataError, as_data_error, format_reason
 from diamond.runtime.storage.files import open_atomic, remove_partials
@@ -58,12 +59,13 @@ class Extent(NamedTuple):
     size: int
 
 
-def read_tensors(path: Path) -> Tensors:
+def read_tensors(path: Path, *, skips_missing: bool = False) -> Tensors:
     """Returns the tensors of a checkpoint by name, as read-only memory-mapped arrays.
 
     Args:
         path: A `.safetensors` file, or a directory that contains
             `model.safetensors` or else the index of a multi-file checkpoint.
+        skips_missing: Whether to leave out the tensors of a directory's missing files.
 
     Raises:
         DataError: If a file is missing or corrupt, or uses an unsupported dtype.
@@ -77,21 +79,18 @@ def read_tensors(path: Path) -> Tensors:
     """
     if not path.is_dir():
         return _read_file(path)
-    index_path = path / INDEX_FILE
-    # As in `transformers`, whose `save_pretrained` leaves an old index behind.
-    if (path / SINGLE_FILE).is_file() or not index_path.exists():
-        return _read_file(path / SINGLE_FILE)
-    with as_data_error(f"{index_path} is corrupt", READ_ERRORS):
-        file_by_tensor = parse_json(index_path.read_bytes())["weight_map"]
-        file_names = sorted({check_type(str, name) for name in file_by_tensor.values()})
-    # A downloaded index is untrusted, so allow only plain file names.
-    if any(Path(name).name != name for name in file_names):
-        raise DataError(f"{index_path} refers to files outside its directory")
-    files = {file_name: _read_file(path / file_name) for file_name in file_names}
+    index = read_index(path)
+    names = [SINGLE_FILE] if index is None else sorted({*index.values()})
+    if skips_missing:
+        names = [name for name in names if is_downloaded(path / name)]
+    files = {name: _read_file(path / name) for name in names}
     # Keep tensors that the index omits, so that callers can report unexpected ones.
     tensors = dict(ChainMap(*files.values()))
     # If several files contain the same tensor, the index decides which one is used.
-    for name, file_name in file_by_tensor.items():
+    for name, file_name in (index or {}).items():
+        if file_name not in files:
+            tensors.pop(name, None)
+            continue
         if name not in files[file_name]:
             raise DataError(
                 f"{path / file_name} has no tensor `{name}`, which the index assigns "
@@ -99,6 +98,21 @@ def read_tensors(path: Path) -> Tensors:
             )
         tensors[name] = files[file_name][name]
     return tensors
+
+
+def read_index(directory: Path) -> dict[str, str] | None:
+    """Returns the name of each tensor's file, or None if a single file has them all."""
+    path = directory / INDEX_FILE
+    # As in `transformers`, whose `save_pretrained` leaves an old index behind.
+    if (directory / SINGLE_FILE).is_file() or not path.exists():
+        return None
+    with as_data_error(f"{path} is corrupt", READ_ERRORS):
+        entries = parse_json(path.read_bytes())["weight_map"].items()
+        index = {tensor: check_type(str, file) for tensor, file in entries}
+    # A downloaded index is untrusted, so allow only plain file names.
+    if any(Path(name).name != name for name in {*index.values()}):
+        raise DataError(f"{path} refers to files outside its directory")
+    return index
 
 
 def locate_tensor(tensor: NDArray[Any]) -> Extent:

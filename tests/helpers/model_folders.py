@@ -3,13 +3,14 @@
 import itertools
 import json
 import os
+import re
 
 import numpy as np
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import diamond
 from diamond.dsl.emit import emit_scheme
-from diamond.runtime.weights.safetensors import write_tensors
+from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
 WORDS = ["user", "bot", "<end>", "red", "blue", "rose", "sky", "?"]
 CHAT_DATA = 'chats { files = "c.jsonl"; batch = 2; held_out = 0.4; pack = false }'
@@ -114,6 +115,20 @@ def write_chat_project(root, layout="", data=CHAT_DATA):
         {layout}
     """)
     return emit_scheme(diamond.load(root / "chat.diamond"))
+
+
+def split_weights(folder, kept="01"):
+    """Gives each of two stages a file, `0.safetensors` or the next, and keeps some."""
+    tensors = read_tensors(folder)
+    numbers = {
+        name: int(not re.search(r"embed|w.e\.|(layers|h)\.0", name)) for name in tensors
+    }
+    index = {"weight_map": {name: f"{x}.safetensors" for name, x in numbers.items()}}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    for number in map(int, kept):
+        own = {name: x for name, x in tensors.items() if numbers[name] == number}
+        write_tensors(folder / f"{number}.safetensors", own)
+    (folder / "model.safetensors").unlink()
 
 
 def damage_tensor(folder, name, file="model.safetensors"):

@@ -5,8 +5,8 @@ mean, several are asked, and the model is the median of theirs.
 
 A pipeline's model may not fit in the coordinator's memory. It is therefore asked for in
 parts, and each part is written to the checkpoint before the next is asked for. Frozen
-weights, such as the base model under LoRA, do not cross a link: the coordinator makes
-them as the sites did, for one stage at a time. The parts also stay in the spool until
+weights, such as the base model under LoRA, do not cross a link, and are left to
+`stages/model_writer.py`. The parts also stay in the spool until
 the checkpoint is whole, so that after a restart of either end, only what is missing is
 sent. The checkpoint has the model, and no optimizer. If the pipeline has replicas that
 may differ, the model is their mean.
@@ -16,19 +16,16 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from diamond.dsl.vocabulary.queries.members import count_witnesses
-from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.actors.rounds.witnesses import take_means, take_medians
 from diamond.runtime.checkpoints import leaves
-from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.data.sites.doubts import DOUBTS
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.disclosure import list_disclosures, list_sent_norms
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL
+from diamond.runtime.federation.stages.model_writer import ModelWriter
 from diamond.runtime.federation.stages.study import NamedLayouts, StageModel, StageStudy
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
@@ -70,25 +67,24 @@ def hand_over_stages(study: StageStudy, handover: Handover, run: RunDirectory) -
 def _save_model(study: StageStudy, handover: Handover, run: RunDirectory) -> None:
     """Writes the checkpoint of the final model, and how to prepare its inputs."""
     models = [study.list_model(stage) for stage in range(study.num_stages)]
-    # These arrays take no memory, and only tell the store the shapes.
-    shapes: dict[str, Any] = {"step": np.asarray(handover.step, np.int32)}
-    for part in (x for model in models for x in (*model.parts, model.frozen)):
-        for name, (dtype, shape) in part.items():
-            shapes[name] = np.broadcast_to(np.zeros((), DTYPES[dtype]), shape)
-    store = StreamedStore(run.checkpoints, _iter_arrays(study, handover, models))
-    store.best_step = handover.step
+    layouts = {
+        k: x for model in models for part in model.parts for k, x in part.items()
+    }
+    writer = ModelWriter(study)
+    writer.store.best_step = handover.step
     sent = [*IN_GENERAL, *list_sent_norms(study.session.scheme, ()).values()]
-    store.save(handover.step, shapes, study.job.store.meta | {DISCLOSURES: sent})
+    meta = study.job.store.meta | {DISCLOSURES: sent}
+    arrays = _iter_arrays(study, handover, models)
+    writer.save(handover.step, layouts, arrays, meta, is_final=True)
     # A later model is from a run with other settings, and would hide this one.
-    store.discard_after(handover.step)
+    writer.store.discard_after(handover.step)
     run.write_inputs(handover.read_inputs(), study.session.model_files)
 
 
 def _iter_arrays(
     study: StageStudy, handover: Handover, models: Sequence[StageModel]
 ) -> Iterator[tuple[str, Any]]:
-    """Yields each array of the model with its name, stage by stage."""
-    yield "step", np.asarray(handover.step, np.int32)
+    """Yields each trained array of the model with its name, stage by stage."""
     fetched = sum(_count_part(part) for model in models for part in model.parts)
     # The checkpoint matters more than the parts that a restart would need.
     reception, spool = handover.reception, handover.reception.spool
@@ -101,8 +97,3 @@ def _iter_arrays(
             gauge.add(_count_part(part))
             yield from zip(part, take_means(copies), strict=True)
             spool.reserved_bytes -= _count_part(part)
-        if model.frozen:
-            arrays = leaves.to_arrays(study.init(stage))
-            yield from ((name, arrays.pop(name)) for name in model.frozen)
-            arrays.clear()
-            spool.reserved_bytes -= _count_part(model.frozen)

@@ -22,6 +22,7 @@ from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.hub.chats.sandbox import MARK
 from diamond.runtime.hub.chats.template import JSON_ERRORS, ChatTemplate
+from diamond.runtime.hub.pretrained.start import list_absent
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -71,7 +72,11 @@ def warn_of_untrained_end(
     source = train.pretrained or (folder and f"{folder}/{SINGLE_FILE}")
     if not source or not (train.adapt or train.groups):
         return
-    tensors = read_tensors(options.root / source)
+    # Among the stages of a pipeline, the last one has the output layer, and warns.
+    absent = list_absent(scheme, options)
+    if ("embed" if getattr(model, "tied", False) else "head.kernel") in absent:
+        return
+    tensors = read_tensors(options.root / source, skips_missing=bool(absent))
     names = [name for end in OUTPUT_LAYERS for name in tensors if name.endswith(end)]
     paths = [name.replace(".", "/") for name in names]
     if isinstance(model, Transformer):

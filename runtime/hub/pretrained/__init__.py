@@ -5,4 +5,6 @@ built-in `transformer`, `hugging_face.py` first converts the tensors, by the nam
 layouts in `hugging_face_params.py`. `pretrained_files.py` keeps the model's tokenizer
 and configuration with the run, so that an export can include them. `digests.py` tells
 whether two copies of the weights are equal, and `pins.py` remembers those of a run.
+`shards.py` says which files hold a parameter, and `omitted.py` completes a checkpoint
+that has only what was trained.
 """

@@ -23,11 +23,12 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, as_data_error
 from diamond.runtime.hub.pretrained.hugging_face import group_tensors
+from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.start import read_pretrained
 from diamond.runtime.storage.caches.entries import load_cached
 from diamond.runtime.storage.caches.rule import stamp_sources
 from diamond.runtime.system.notes import FIRST_RUN, NoteFn
-from diamond.runtime.weights.safetensors import Extent, locate_tensor
+from diamond.runtime.weights.safetensors import Extent, locate_tensor, read_tensors
 
 CHUNK_BYTES = 2**20  # A file is read in chunks of this size.
 MAX_UNCACHED_BYTES = 2**26  # Up to this much of a file is hashed anew, without a note.
@@ -46,7 +47,8 @@ class BaseWeights:
         scheme: A scheme that has that setting.
         root: The directory that the setting is relative to.
         note: Is told the progress of reading large files.
-        unread: The dotted names of the parameters that this machine never loads.
+        unread: The dotted names of the parameters that this machine never loads. A
+            Hugging Face model may lack the files that hold only those.
     """
 
     scheme: Scheme
@@ -63,7 +65,12 @@ class BaseWeights:
     def _tensors(self) -> dict[str, list[NDArray[Any]]]:
         """The stored tensors of each parameter that this machine loads."""
         name = str(self.scheme.train.pretrained)
-        groups = _group_by_parameter(self.scheme, self.root, name)
+        absent = set()
+        if self.unread:
+            shards = Shards(self.scheme, self.root)
+            shards.require(self.unread)
+            absent = shards.list_absent()
+        groups = _group_by_parameter(self.scheme, self.root, name, absent)
         return {key: x for key, x in groups.items() if key not in self.unread}
 
     @cached_property
@@ -91,6 +98,10 @@ class BaseWeights:
 
     def find_difference(self, expected: Mapping[str, str]) -> str | None:
         """Returns a clause that names any files which differ from `expected`."""
+        # The scheme fixes which parameters a Hugging Face model has. A missing digest
+        # thus only means that the other machine has lacked the file.
+        if Shards(self.scheme, self.root).by_parameter:
+            expected = {**self.digests, **expected}
         names = [
             name
             for name in {**self.digests, **expected}
@@ -149,13 +160,16 @@ def has_weights(scheme: Scheme, path: Path, expected: Mapping[str, str]) -> bool
 
 
 def _group_by_parameter(
-    scheme: Scheme, root: Path, name: str
+    scheme: Scheme, root: Path, name: str, absent: Collection[str] = ()
 ) -> dict[str, list[NDArray[Any]]]:
-    tensors = read_pretrained(root, name)
+    if absent:
+        tensors = read_tensors(root / name, skips_missing=True)
+    else:
+        tensors = read_pretrained(root, name)
     if not isinstance(scheme.model, Transformer) or not (root / name / CONFIG).exists():
         return {key: [tensor] for key, tensor in tensors.items()}
     try:
-        return group_tensors(scheme.model, tensors)
+        return group_tensors(scheme.model, tensors, absent)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
 

@@ -7,7 +7,7 @@ adapters. `hugging_face_params` says which tensors correspond to each parameter.
 import json
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -38,7 +38,7 @@ from diamond.runtime.hub.pretrained.hugging_face_params import (
 )
 from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.storage.untrusted_json import parse_json
-from diamond.runtime.weights.lazy import LazyTensor
+from diamond.runtime.weights.lazy import AbsentTensor, LazyTensor
 from diamond.runtime.weights.safetensors import Tensors, write_tensors
 
 # Some checkpoints have redundant tensors: causal masks and rotary frequencies.
@@ -56,7 +56,11 @@ FILES_KEY = "files"
 
 
 def from_hugging_face(
-    model: Transformer, directory: Path, tensors: Tensors, rules: Rules = CURRENT
+    model: Transformer,
+    directory: Path,
+    tensors: Tensors,
+    rules: Rules = CURRENT,
+    absent: Collection[str] = (),
 ) -> dict[str, LazyTensor]:
     """Converts Hugging Face tensors to Diamond's names and layouts, without copying.
 
@@ -65,6 +69,7 @@ def from_hugging_face(
         directory: Checkpoint directory, whose `config.json` must agree with `model`.
         tensors: Tensors of the checkpoint, by Hugging Face name.
         rules: The rules of the format in which the run began.
+        absent: The parameters whose files are missing. Each becomes an `AbsentTensor`.
 
     Raises:
         ValueError: If the architectures differ, a tensor is missing, unexpected or of
@@ -79,7 +84,7 @@ def from_hugging_face(
     mappings = tuple(map_params(model))
     [embed] = mappings[0].hf_names
     head = tensors.get(HEAD) if model.tied else None
-    tensors = _rename_tensors(model, mappings, tensors)
+    tensors = _rename_tensors(model, mappings, tensors, absent)
     expected = {name for mapping in mappings for name in mapping.hf_names}
     for name in sorted(tensors):
         if name not in expected and not IGNORED_TENSORS.fullmatch(name):
@@ -99,25 +104,29 @@ def from_hugging_face(
                 f"`transformers` would add the adapter of `{ADAPTER_CONFIG}` to these "
                 "weights: merge it into them, or move it out of the directory"
             )
-    return {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
+    params = {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
+    return params | {name: AbsentTensor(name, params[name].shape) for name in absent}
 
 
 def group_tensors(
-    model: Transformer, tensors: Tensors
+    model: Transformer, tensors: Tensors, absent: Collection[str] = ()
 ) -> dict[str, list[NDArray[Any]]]:
     """Returns the tensors from which each parameter is loaded, without reading them.
 
     Raises:
-        ValueError: If a tensor is missing.
+        ValueError: If a tensor is missing, unless its parameter is known as `absent`.
     """
     # The size of the vocabulary may be unknown yet, and the names do not depend on it.
     mappings = tuple(map_params(replace(model, vocabulary=model.vocabulary or 2)))
-    tensors = _rename_tensors(model, mappings, tensors)
+    tensors = _rename_tensors(model, mappings, tensors, absent)
     return {x.name: [tensors[name] for name in x.hf_names] for x in mappings}
 
 
 def _rename_tensors(
-    model: Transformer, mappings: tuple[ParamMapping, ...], tensors: Tensors
+    model: Transformer,
+    mappings: tuple[ParamMapping, ...],
+    tensors: Tensors,
+    absent: Collection[str],
 ) -> Tensors:
     """Returns the tensors under the names of `mappings`, or raises `ValueError`."""
     [embed] = mappings[0].hf_names
@@ -127,6 +136,11 @@ def _rename_tensors(
     head = tensors.pop(HEAD, None) if model.tied else None
     if head is not None:  # A tied matrix may be stored under either name, or both.
         tensors.setdefault(embed, head)
+    for mapping in (x for x in mappings if x.name in absent):
+        # These zeros take no memory, and only supply the shape.
+        zeros = np.broadcast_to(np.float32(0), mapping.hf_shape)
+        for name in mapping.hf_names:
+            tensors.setdefault(name, zeros)
     expected = {name for mapping in mappings for name in mapping.hf_names}
     if missing := expected.difference(tensors):
         raise ValueError(f"the checkpoint has no tensor `{min(missing)}`")
@@ -331,14 +345,15 @@ def write_adapter(
 
     Args:
         scheme: Training configuration, with `train.adapt` set.
-        tensors: All parameters by Diamond name, including the adapters.
+        tensors: The adapters, and any other parameters, by Diamond name.
         directory: Output directory, created if necessary.
         base: The absolute path of the base model, if the run has recorded it.
         notes: Further entries for the metadata of the weights.
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None
-    model = replace(model, vocabulary=len(tensors["embed"]))
+    # The embedding may be left out, and nothing that is written depends on its size.
+    model = replace(model, vocabulary=model.vocabulary or 2)
     build_config(model)  # raises if `transformers` has no such architecture
     hf_tensors: Tensors = {}
     modules = set()

@@ -75,11 +75,14 @@ def pin_or_refuse(base: BaseWeights, run_dir: Path, resumed: Path | None) -> Non
     Raises:
         UnequalBaseError: If that run began with other weights.
     """
-    if resumed and (change := find_change(base, read_pin(resumed))):
+    pin = read_pin(resumed) if resumed else {}
+    if change := find_change(base, pin):
         raise UnequalBaseError(
             f"{change}: restore those, or start anew in another directory with --out"
         )
-    _write_pin(run_dir, base.digests)
+    # A coordinator knows the digests of the files that it lacks only from the pin.
+    kept = {name: digest for name, digest in pin.items() if name in base.unread}
+    write_pin(run_dir, kept | base.digests)
 
 
 def pin_or_warn(base: BaseWeights, run_dir: Path, resumed: Path | None) -> None:
@@ -89,7 +92,7 @@ def pin_or_warn(base: BaseWeights, run_dir: Path, resumed: Path | None) -> None:
         base.note(as_warning(f"{change}; it goes on with those of its checkpoint"))
     # A resumed run without any digest cannot tell what it began with.
     if pin:
-        _write_pin(run_dir, pin if change else base.digests)
+        write_pin(run_dir, pin if change else base.digests)
 
 
 def check_host(base: BaseWeights, expected: Mapping[str, str]) -> None:
@@ -101,7 +104,8 @@ def check_host(base: BaseWeights, expected: Mapping[str, str]) -> None:
         )
 
 
-def _write_pin(run_dir: Path, digests: Mapping[str, str]) -> None:
+def write_pin(run_dir: Path, digests: Mapping[str, str]) -> None:
+    """Replaces a run's pin, or raises `SetupError`."""
     text = json.dumps({"format": FORMAT, "digests": digests}) + "\n"
     with wrap_os_errors(f"{run_dir / PIN_FILE} cannot be written"):
         files.write_atomic(run_dir, PIN_FILE, text.encode())

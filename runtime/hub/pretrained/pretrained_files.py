@@ -24,7 +24,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
 )
-from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.hub.pretrained.start import TOKENIZER, list_absent
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -83,9 +83,9 @@ def describe_pretrained(
     if scheme.train.pretrained is None:
         return {"pretrained": used} if used else {}
     path = (root / scheme.train.pretrained).resolve()
-    entries: dict[str, Any] = {
-        ORIGIN_KEY: {"path": str(path), "digest": digest_starts(path)}
-    }
+    entries: dict[str, Any] = {ORIGIN_KEY: {"path": str(path)}}
+    if not list_absent(scheme, options):
+        entries[ORIGIN_KEY]["digest"] = digest_starts(path)
     templates = {name: used[name] for name in used if name.endswith(".jinja")}
     if files := used | encode_files(scheme, options, tokenizer) | templates:
         entries["pretrained"] = files

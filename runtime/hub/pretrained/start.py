@@ -48,10 +48,16 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
+from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.tracing import trace_model_state
-from diamond.runtime.weights.lazy import LazyStack, LazyTensor, release_pages
+from diamond.runtime.weights.lazy import (
+    AbsentTensor,
+    LazyStack,
+    LazyTensor,
+    release_pages,
+)
 from diamond.runtime.weights.safetensors import Tensors, read_tensors
 
 TOKENIZER = "tokenizer.json"
@@ -112,8 +118,11 @@ def start_from_weights(
     if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
     path, note = options.root / name, options.log
+    absent = list_absent(scheme, options)
     if options.lacks_weights:
         tensors = _make_zero_tensors(path)
+    elif absent:
+        tensors = read_tensors(path, skips_missing=True)
     else:
         stored = read_pretrained(options.root, name)
         tensors = {k: x for k, x in stored.items() if k not in spare}
@@ -140,7 +149,9 @@ def start_from_weights(
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
-        converted = from_hugging_face(scheme.model, path, tensors, options.rules)
+        converted = from_hugging_face(
+            scheme.model, path, tensors, options.rules, absent
+        )
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
     targets = {*scheme.train.adapt.targets} if scheme.train.adapt else set()
@@ -149,6 +160,13 @@ def start_from_weights(
         names = format_names(sorted(more))
         note(f"`lora` also adapts what shares a matrix with its `targets`: {names}")
     return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
+
+
+def list_absent(scheme: Scheme, options: ReadOptions) -> set[str]:
+    """Returns the pretrained parameters whose files are missing, if that is allowed."""
+    if not options.may_lack_shards:
+        return set()
+    return Shards(scheme, options.root).list_absent()
 
 
 def read_pretrained(root: Path, name: str) -> Tensors:
@@ -240,7 +258,7 @@ def _replace_initial_values(
         and "embed" in slots
         and (count := slots["embed"].shape[0] - tensors["embed"].shape[0]) > 0
     ):
-        tensors = _add_tokens(dict(tensors), count, train)
+        tensors = add_tokens(dict(tensors), count, train)
         note(f"the embedding grows by {format_count(count, 'added token')}")
     source = str(train.pretrained)
     groups = {
@@ -282,7 +300,7 @@ def _replace_initial_values(
     return task._replace(init=init, load_weights=load_weights)
 
 
-def _add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:
+def add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:
     """Extends the embedding and the output layer by `count` new tokens.
 
     Each new token gets the mean of the old vectors. Its logit is then the mean logit,
@@ -296,6 +314,11 @@ def _add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, 
             f"= {json.dumps(paths)})]`, with `frozen = true` if they are only padding"
         )
     for name, dim in dims.items():
+        if isinstance(tensors[name], AbsentTensor):
+            shape = [*tensors[name].shape]
+            shape[dim] += count
+            tensors[name] = AbsentTensor(name, tuple(shape))
+            continue
         mean = tensors[name].mean(dim, np.float64, keepdims=True).repeat(count, dim)
         tensors[name] = np.append(tensors[name], mean.astype(tensors[name].dtype), dim)
     return tensors

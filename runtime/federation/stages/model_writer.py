@@ -1,0 +1,141 @@
+"""Saves a served pipeline at the coordinator, which never holds a whole stage.
+
+The sites supply what is trained. Frozen parameters cross no link. Those of a Hugging
+Face model, the *base*, are left out of a checkpoint (`hub/pretrained/omitted.py`). The
+coordinator makes any others as the sites did, and stores them once for all steps.
+"""
+
+import shutil
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.dsl.vocabulary.queries.groups import find_group
+from diamond.runtime.actors.messages import DTYPES
+from diamond.runtime.checkpoints.frozen import to_stored_name
+from diamond.runtime.checkpoints.parts import StreamedStore
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.stages.study import PART_BYTES, NamedLayouts, StageStudy
+from diamond.runtime.federation.study import count_bytes
+from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
+from diamond.runtime.hub.pretrained.pins import read_pin
+from diamond.runtime.hub.pretrained.shards import Shards
+from diamond.runtime.storage.run_layout import PIN_FILE
+
+
+class ModelWriter:
+    """Completes streams of trained arrays to checkpoints of the whole model.
+
+    Args:
+        study: The planned run.
+        directory: Where to save, if not among the checkpoints of the study's run.
+
+    Attributes:
+        store: The checkpoints.
+        frozen_bytes: The size of the frozen parameters that have to be stored.
+    """
+
+    def __init__(self, study: StageStudy, directory: Path | None = None) -> None:
+        self._study = study
+        self._run = study.job.store.run
+        scheme = study.session.scheme
+        in_base = Shards(scheme, study.session.root).by_parameter
+        self._base: NamedLayouts = {}
+        self._made: NamedLayouts = {}
+        for stage in range(study.num_stages):
+            for name, layout in study.list_model(stage).frozen.items():
+                is_new = find_group(scheme.train, to_stored_name(name)).anew
+                is_base = _to_dotted(name) in in_base and not is_new
+                (self._base if is_base else self._made)[name] = layout
+        stored = {to_stored_name(name): x for name, x in self._made.items()}
+        self.frozen_bytes = count_bytes([*stored.values()])
+        directory = directory or self._run.checkpoints
+        self.store = StreamedStore(directory, self._made, self._iter_made)
+
+    def save(
+        self,
+        step: int,
+        layouts: NamedLayouts,
+        arrays: Iterable[tuple[str, Any]],
+        meta: dict[str, Any],
+        *,
+        is_final: bool = False,
+    ) -> None:
+        """Saves a checkpoint, and writes each array before it asks for the next.
+
+        Args:
+            step: The number of completed steps.
+            layouts: The types and shapes of `arrays`.
+            arrays: Yields all but the step and the frozen parameters, in any order.
+            meta: The checkpoint's metadata.
+            is_final: Whether to include the base, if this machine has its files and
+                the space. The run can then be read anywhere without them.
+        """
+        layouts = {**layouts, **self._made, "step": ("int32", ())}
+        arrays = chain(arrays, [("step", np.asarray(step, np.int32))])
+        if self._base and is_final and self._can_include_base(layouts):
+            layouts |= self._base
+            arrays = chain(arrays, self._iter_base())
+        elif self._base:
+            meta = meta | {OMITTED: self._describe_base()._asdict()}
+        # These arrays take no memory, and only tell the store the shapes.
+        shapes = {
+            name: np.broadcast_to(np.zeros((), DTYPES[dtype]), shape)
+            for name, (dtype, shape) in layouts.items()
+        }
+        self.store.values = arrays
+        self.store.save(step, shapes, meta)
+
+    def _can_include_base(self, layouts: NamedLayouts) -> bool:
+        session = self._study.session
+        needed = count_bytes([*layouts.values(), *self._base.values()])
+        disk = shutil.disk_usage(self._run.path)
+        # File systems that do not track their capacity report none.
+        fits = needed < disk.free or not disk.total
+        return fits and not Shards(session.scheme, session.root).list_absent()
+
+    def _describe_base(self) -> Omitted:
+        session = self._study.session
+        dtypes = {_to_dotted(name): dtype for name, (dtype, _) in self._base.items()}
+        pin = read_pin(self._run.path)
+        if dtypes.keys() - pin.keys():
+            raise SetupError(
+                f"{self._run.path / PIN_FILE} lacks digests of the pretrained model: "
+                "restore that file, or serve again with all the model's weights"
+            )
+        [vocabulary] = (x.shape[0] for x in session.plan.tensors if x.path == "embed")
+        digests = {name: pin[name] for name in dtypes}
+        return Omitted(str(session.root.resolve()), vocabulary, digests, dtypes)
+
+    def _iter_base(self) -> Iterator[tuple[str, Any]]:
+        scheme = self._study.session.scheme
+        for dotted, array in self._describe_base().read(scheme, self._run.path):
+            # A frozen parameter is also its own running average.
+            for name in (x for x in self._base if _to_dotted(x) == dotted):
+                yield name, array.reshape(self._base[name][1])
+
+    def _iter_made(self) -> Iterator[tuple[str, Any]]:
+        """Yields the frozen parameters that are not the base's, by their paths."""
+        key = jax.random.key(self._study.session.scheme.train.seed)
+        left = dict(self._made)
+        for stage in range(self._study.num_stages):
+            program = self._study.get_program(stage).island.program
+            # Random parameters need a compilation, so small ones are made together.
+            groups: list[NamedLayouts] = []
+            for path in (x.path for x in program.plan.tensors):
+                if layout := left.pop(f"params/{path}", None):
+                    if not groups or count_bytes([*groups[-1].values()]) >= PART_BYTES:
+                        groups.append({})
+                    groups[-1][path] = layout
+            for group in groups:
+                made = program.executables.init_selected(group, key)
+                for path, (_, shape) in group.items():
+                    yield path, np.asarray(made.pop(path)).reshape(shape)
+
+
+def _to_dotted(name: str) -> str:
+    return to_stored_name(name).replace("/", ".")

@@ -1,0 +1,95 @@
+"""Reads the frozen parameters that a checkpoint leaves to its pretrained model.
+
+The coordinator of a served pipeline need not have that model, the *base*. Its
+checkpoints then hold only what was trained, and their metadata has the digests of the
+rest. Whoever needs the whole model reads the rest from a copy with those digests.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data.dataset import no_log
+from diamond.runtime.failures import DataError, Failure, as_data_error
+from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
+from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
+from diamond.runtime.hub.pretrained.shards import Shards
+from diamond.runtime.hub.pretrained.start import add_tokens
+from diamond.runtime.weights.lazy import LazyTensor, release_pages
+from diamond.runtime.weights.safetensors import read_tensors
+
+OMITTED = "omitted"
+
+
+class Omitted(NamedTuple):
+    """What a checkpoint's metadata says under `OMITTED`. The field names are stored.
+
+    Attributes:
+        root: The folder of the scheme when the checkpoint was saved.
+        vocabulary: The number of the model's tokens, of which the base may lack some.
+        digests: The pinned digest of each omitted parameter, by its dotted name.
+        dtypes: The type in which the run has held each.
+    """
+
+    root: str
+    vocabulary: int
+    digests: dict[str, str]
+    dtypes: dict[str, str]
+
+    def read(self, scheme: Scheme, run_dir: Path) -> Iterator[tuple[str, NDArray[Any]]]:
+        """Yields the omitted parameters one by one, with their dotted names.
+
+        Raises:
+            DataError: If the base or one of its files is missing or corrupt.
+            UnequalBaseError: If it has other weights than the run was trained on.
+        """
+        tensors = self._find(scheme, run_dir)
+        if (count := self.vocabulary - tensors["embed"].shape[0]) > 0:
+            tensors = add_tokens(tensors, count, scheme.train)
+        for name, dtype in self.dtypes.items():
+            yield name, np.array(tensors[name][()], jnp.dtype(dtype), order="C")
+            release_pages(tensors[name])
+
+    def _find(self, scheme: Scheme, run_dir: Path) -> dict[str, LazyTensor]:
+        """Opens the first sound copy of the base, or says what the first one lacks."""
+        name, errors = str(scheme.train.pretrained), []
+        # The run may have moved, with or without the scheme's folder.
+        roots = Path(self.root), Path.cwd(), *run_dir.resolve().parents
+        for root in dict.fromkeys(roots):
+            try:
+                if (shards := Shards(scheme, root)).by_parameter:
+                    return self._open(scheme, root, shards)
+            except Failure as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        raise DataError(
+            f"{run_dir} holds only what was trained: put the pretrained model's "
+            f"`{CONFIG}`, its `.safetensors` files and any index of them in "
+            f"{Path.cwd() / name}"
+        )
+
+    def _open(
+        self, scheme: Scheme, root: Path, shards: Shards
+    ) -> dict[str, LazyTensor]:
+        unread = shards.by_parameter.keys() - self.digests.keys()
+        shards.require(unread)
+        base = BaseWeights(scheme, root, no_log, unread)
+        if difference := base.find_difference(self.digests):
+            raise UnequalBaseError(
+                f"{difference} from the weights that the run was trained on: copy the "
+                "files of a site, or download the same revision"
+            )
+        assert isinstance(scheme.model, Transformer)
+        tensors = read_tensors(base.path, skips_missing=True)
+        with as_data_error(f"{base.path} does not fit the run", (ValueError,)):
+            return from_hugging_face(
+                scheme.model, base.path, tensors, absent=shards.list_absent()
+            )

@@ -1,0 +1,94 @@
+"""The coordinator saves what was trained, and readers add the pretrained rest."""
+
+import shutil
+
+import numpy as np
+import pytest
+
+import diamond
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.federation.base_copies import offer_base
+from diamond.runtime.federation.stages.model_writer import ModelWriter
+from diamond.runtime.federation.stages.study import plan_stages
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.run_layout import RunDirectory
+from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
+
+STAGES = "mesh { site = 2 }\nparallelism { pipeline(microbatches = 2) over site }"
+PADDED = 'groups = [group(paths = ["embed", "head/kernel"], frozen = true)]'
+
+
+def open_writer(root, model="", train=""):
+    """Returns a function that saves the initial model, and that model's weights."""
+    root.mkdir()
+    write_chat_project(root, STAGES)
+    split_weights(root / "base")
+    path = root / "chat.diamond"
+    text = path.read_text().replace("context = 8", f"context = 8; {model}")
+    path.write_text(text.replace("steps = 2", f"steps = 2; {train}"))
+    scheme = diamond.load(path)
+    run = RunDirectory(root / "run")
+    run.checkpoints.mkdir(parents=True)
+    offer_base(scheme, root, run.path, None, print)
+    study = plan_stages(find_hosted_pipeline(scheme), root, run, None, print)
+    run.write_inputs(study.session.inputs)
+    arrays = leaves.to_arrays(study.init(0)) | leaves.to_arrays(study.init(1))
+    layouts = study.list_model(0).parts[0] | study.list_model(1).parts[0]
+    writer = ModelWriter(study)
+
+    def save(step, **options):
+        trained = ((name, arrays[name]) for name in layouts)
+        writer.save(step, layouts, trained, study.job.store.meta, **options)
+
+    params = (name for name in arrays if name.startswith("params/"))
+    return save, {
+        x.removeprefix("params/").replace("/", "."): arrays[x] for x in params
+    }
+
+
+def assert_has_weights(run_dir, expected):
+    tensors = read_run(run_dir).tensors
+    assert tensors.keys() == expected.keys()
+    for name, array in expected.items():
+        np.testing.assert_array_equal(tensors[name], np.asarray(array), strict=True)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        (),
+        pytest.param(
+            (
+                "vocabulary = 13",
+                f"{PADDED}; precision = bf16; average = ema(decay = 0.9)",
+            ),
+            marks=pytest.mark.slow,
+        ),
+    ],
+    ids=["plain", "padded"],
+)
+def test_only_the_final_model_includes_the_base(settings, tmp_path):
+    save, weights = open_writer(tmp_path / "old", *settings)
+    save(1)
+    save(2, is_final=True)
+    root = (tmp_path / "old").rename(tmp_path / "new")
+    copy = root / "run/checkpoints/step-00000001"
+    assert_has_weights(copy, weights)
+
+    damage_tensor(root / "base", "lm_head.weight", "1.safetensors")
+    with pytest.raises(SetupError, match=r"`head.kernel` in .*1.safetensors differs"):
+        read_run(copy)
+    (root / "base/0.safetensors").unlink()
+    with pytest.raises(DataError, match=r"new/base lacks `0.safetensors`:"):
+        diamond.export(copy, tmp_path / "merged")
+    shutil.rmtree(root / "base")
+    with pytest.raises(DataError, match=r"only what was trained: put .*/base"):
+        read_run(copy)
+
+    assert_has_weights(root / "run", weights)
+    for source, name in ((copy, "a"), (root / "run", "b")):
+        diamond.export(source, tmp_path / name, adapter=True)
+    first, second = tmp_path.glob("*/adapter_model.safetensors")
+    assert first.read_bytes() == second.read_bytes()
