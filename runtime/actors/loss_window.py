@@ -8,7 +8,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.console.progress import Progress, round_rate
 from diamond.runtime.training.loss_tracker import report_means
 from diamond.runtime.training.metrics import MetricsLog
 
@@ -51,7 +51,11 @@ class LossWindow:
             means = {n: fmean(x) for n, x in self._metrics.items() if len(x) == count}
             num_steps = math.ceil(count / num_shards)
             fields |= report_means(means, step, num_steps, self._progress)
-            record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
+            record = {
+                "step": step,
+                "loss": loss,
+                "examples_per_second": round_rate(rate),
+            }
             self._log.write(record | fields)
             self._progress.report_metrics(loss, rate)
             self.restart()

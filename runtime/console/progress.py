@@ -37,7 +37,7 @@ class ExampleWork(NamedTuple):
             >>> ExampleWork(num_tokens=8, peak_seconds=0.1).convert_rate(4.0)
             {'examples_per_second': 4.0, 'tokens_per_second': 32.0, 'mfu': 0.4}
         """
-        rates = {"examples_per_second": round(examples_per_second, 1)}
+        rates = {"examples_per_second": round_rate(examples_per_second)}
         if self.num_tokens is not None:
             rates["tokens_per_second"] = round(examples_per_second * self.num_tokens, 1)
         if self.peak_seconds is not None:
@@ -205,15 +205,11 @@ class StatusLine:
         self, loss: float | None, examples_per_second: float, work: ExampleWork
     ) -> None:
         """Replaces the loss and throughput that the line shows."""
-        rate = f"{examples_per_second:,.0f} examples/s"
+        rate = f"{format_rate(examples_per_second)} examples/s"
         if work.num_tokens is not None:
-            rate = f"{examples_per_second * work.num_tokens:,.0f} tokens/s"
+            rate = f"{format_rate(examples_per_second * work.num_tokens)} tokens/s"
         # After the falling losses of single steps, their mean would look like a rise.
-        name = (
-            "mean loss"
-            if self._shows_one_step and self.step < self.num_steps
-            else "loss"
-        )
+        name = "mean loss" if self._shows_one_step else "loss"
         self.metrics = [rate] if loss is None else [f"{name} {loss:.4g}", rate]
         self._shows_one_step = False
         if work.peak_seconds is not None:
@@ -235,6 +231,21 @@ class StatusLine:
         """Deducts time spent on other work from the duration of the current step."""
         if self._last_report_time is not None:
             self._last_report_time += seconds
+
+
+def round_rate(rate: float) -> float:
+    """Rounds a throughput for the log, where a low one must not become zero.
+
+    Example:
+        >>> round_rate(1234.56), round_rate(0.0312)
+        (1234.6, 0.031)
+    """
+    return round(rate, 1) if rate >= 1 else float(f"{rate:.2g}")
+
+
+def format_rate(rate: float) -> str:
+    """Formats a throughput as a whole number, or with two digits if it is below 10."""
+    return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
 
 
 def format_duration(seconds: float) -> str:

@@ -134,3 +134,14 @@ def test_clock():
         "1:00",
         "1:00:00",
     ]
+
+
+@pytest.mark.parametrize(("rate", "shown"), [(0.262, "0.26"), (0.004, "0.004")])
+def test_a_short_and_slow_run_ends_with_a_mean_and_a_rate(rate, shown):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    lines.start(0, 8)
+    lines.report_loss(8, 0.053)
+    lines.advance(8)
+    lines.report_metrics(1.195, rate)
+    assert stream.getvalue() == f"step 8/8  mean loss 1.195  {shown} examples/s\n"
