@@ -43,6 +43,10 @@ from diamond.runtime.storage.run_layout import ARCHIVED, MAX_TO_KEEP
 from diamond.runtime.storage.visibility import is_listed, refresh
 
 
+class AllCorruptError(RunError):
+    """Every checkpoint was corrupt, and has been renamed."""
+
+
 class CheckpointStore(CheckpointReader):
     """A `CheckpointReader` that can also save, rotate and recover checkpoints.
 
@@ -130,15 +134,16 @@ class CheckpointStore(CheckpointReader):
         except frozen.CorruptFrozenError:
             raise
         except RunError as error:
-            raise RunError(
+            raise AllCorruptError(
                 f"{error}; they were renamed, and the next run will start at step 0"
             ) from error
 
-    def check_free_space(self, state: Any) -> None:
-        """Checks that one checkpoint fits on disk, to fail before training starts.
+    def check_free_space(self, state: Any, count: int = 1) -> None:
+        """Checks that checkpoints fit on disk, to fail before training starts.
 
         Args:
             state: The state to be saved, concrete or abstract.
+            count: How many must fit at once, with those that rotation will replace.
 
         Raises:
             SetupError: If the directory is read-only, cannot rename a subdirectory, or
@@ -151,7 +156,9 @@ class CheckpointStore(CheckpointReader):
 
         def check_disk() -> None:
             with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
-                needed_bytes = sum(
+                num_kept = sum(not self._is_archived(x) for x in self.all_steps())
+                num_new = max(count - num_kept, 1)
+                needed_bytes = num_new * sum(
                     n for x, n in needed.items() if x not in self._frozen
                 )
                 if not self._list_references():
@@ -161,8 +168,9 @@ class CheckpointStore(CheckpointReader):
             free_bytes = disk.f_bavail * disk.f_frsize
             # File systems that do not track their capacity report zero blocks.
             if disk.f_blocks and free_bytes < needed_bytes:
+                what = f"{num_new} checkpoints" if num_new > 1 else "a checkpoint"
                 raise SetupError(
-                    f"{self.directory} has too little space for a checkpoint "
+                    f"{self.directory} has too little space for {what} "
                     f"({format_bytes(needed_bytes)} needed, "
                     f"{format_bytes(free_bytes)} free); {self._home.way_to_space}"
                 )

@@ -19,10 +19,16 @@ from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.reader import CheckpointReader
+from diamond.runtime.checkpoints.store import AllCorruptError
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.growth import check_changes, resize_meta
 from diamond.runtime.federation.study import Study
-from diamond.runtime.storage.run_layout import ARCHIVED, DISCLOSURES, RunDirectory
+from diamond.runtime.storage.run_layout import (
+    ARCHIVED,
+    DISCLOSURES,
+    MAX_TO_KEEP,
+    RunDirectory,
+)
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.training.saving.restore import ProgramPlace, ReplicaPlace, restore
 from diamond.runtime.training.saving.run_store import WAY_OUT, RunStore, open_store
@@ -75,7 +81,12 @@ class SiteStore:
         coordinator's user to say, and the site has agreed to them by now.
         """
         store = self._store
-        step = store.recover(self._place.init)
+        try:
+            step = store.recover(self._place.init)
+        except AllCorruptError:
+            # Where the run goes on is up to the coordinator, which may supply a state.
+            store.warn("none is intact, so this site joins without a checkpoint")
+            step = store.recover()
         saved, changes = store.read_meta(step), []
         if step is not None:
             saved = resize_meta(saved, self._scheme, store.run.path)
@@ -94,7 +105,13 @@ class SiteStore:
             if is_changed and is_accepted:
                 store.forget_checksums()
         store.load_checksums()
-        self.checkpoints.check_free_space(self._program.abstract_state)
+        # The oldest checkpoint is deleted only once a new one is complete, and `keep`
+        # holds on to one more.
+        train = self._scheme.train
+        count = MAX_TO_KEEP + 1 + (train.keep is not None)
+        if isinstance(train.steps, int):
+            count = min(count, train.steps)
+        self.checkpoints.check_free_space(self._program.abstract_state, count)
         self._outdated_steps = store.saved_steps if changes else set()
         return Start(step, saved, store.meta, changes, store.run.path)
 

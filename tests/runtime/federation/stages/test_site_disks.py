@@ -1,0 +1,53 @@
+"""A site checks its disk before it trains, and does without damaged checkpoints."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation import model_store
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.saving.run_store import RunStore
+
+STATE = {"x": np.zeros(25, np.float32)}
+
+
+@pytest.fixture
+def open_site(tmp_path, monkeypatch):
+    def open_store(warn=print, keep=None, steps=9):
+        data = SimpleNamespace(files=(), merged=())
+        store = RunStore(RunDirectory(tmp_path), data, warn=warn)
+        scheme = SimpleNamespace(train=SimpleNamespace(keep=keep, steps=steps))
+        program = SimpleNamespace(abstract_state=STATE, init=dict)
+        return model_store.SiteStore(store, program, scheme)
+
+    monkeypatch.setattr(model_store, "ReplicaPlace", lambda program: program)
+    return open_store
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"), [({}, 3), ({"keep": "best"}, 4), ({"steps": 2}, 2)]
+)
+def test_all_checkpoints_must_fit_at_once(open_site, monkeypatch, settings, count):
+    disk = SimpleNamespace(f_bavail=100 * count, f_frsize=1, f_blocks=1)
+    monkeypatch.setattr("os.statvfs", lambda path: disk)
+    site = open_site(**settings)
+    site.recover()
+    disk.f_bavail -= 1
+    with pytest.raises(SetupError, match=f"{count} checkpoints .{count}00 B needed"):
+        site.recover()
+    # A checkpoint that is there already needs no further room.
+    site.checkpoints.save(1, STATE, {})
+    disk.f_bavail -= 99
+    site.checkpoints.check_free_space(STATE, count)
+
+
+def test_a_site_sets_its_only_checkpoint_aside_if_it_is_damaged(open_site):
+    notes = []
+    site = open_site(notes.append)
+    path = site.checkpoints.save(3, STATE, {"history": "a"})
+    (path / "state" / "_METADATA").write_text("damaged")
+    assert site.recover().step is None and site.list_histories() == []
+    assert path.with_suffix(".damaged").is_dir()
+    assert "joins without a checkpoint" in notes[-1]
