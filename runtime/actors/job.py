@@ -169,6 +169,10 @@ class NonFiniteLossError(NonFiniteError):
     """A loss is NaN or infinite, as opposed to an array of a state."""
 
 
+class DivergedError(RunError):
+    """A value is not finite, and the scheme says to stop."""
+
+
 def read_loss(metrics: Mapping[str, Any], step: int) -> float:
     """Returns the loss of the zero-based `step`, averaged over the member's devices.
 
@@ -185,10 +189,10 @@ def report_non_finite(error: NonFiniteError, train: Train) -> NonFinite:
     """Returns the message that asks the coordinator for a rollback.
 
     Raises:
-        RunError: If `train.non_finite` says to stop instead.
+        DivergedError: If `train.non_finite` says to stop instead.
     """
     if train.non_finite == "stop":
-        raise RunError(
+        raise DivergedError(
             f"{error}; try a smaller learning rate, or set `clip` or `non_finite`"
         ) from None
     is_state = not isinstance(error, NonFiniteLossError)

@@ -22,6 +22,7 @@ from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.monitoring.group import GroupStatus, read_group
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import show_urls
@@ -36,6 +37,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
 )
 from diamond.runtime.storage.sites import (
+    lacks_model,
     list_archived_at_sites,
     read_presence,
     read_site_names,
@@ -119,6 +121,12 @@ class RunStatus:
             group of sites with which it has agreed to add up its values. The sites
             compare it to confirm that they all see the same group.
         archived: The steps of the checkpoints that `train.archive` keeps for good.
+        group: The sites of a pipeline and their pace, while it is being served.
+        copy: The step of the coordinator's copy of the stages, until it has the model.
+        lacks_model: Whether training has ended, and the model is still at the sites.
+        grad_norm: Latest norm of the gradient.
+        skipped_steps: The steps that `skip_spikes` has skipped in the latest records.
+        changes: The `step` and the `text` of each setting that was changed on resuming.
     """
 
     run: str
@@ -138,6 +146,12 @@ class RunStatus:
     masked: bool = False
     roster: str | None = None
     archived: tuple[int, ...] = ()
+    group: GroupStatus | None = None
+    copy: int | None = None
+    lacks_model: bool = False
+    grad_norm: float | None = None
+    skipped_steps: float = 0
+    changes: tuple[dict[str, Any], ...] = ()
 
 
 def read_status(run_dir: Path) -> RunStatus:
@@ -162,6 +176,7 @@ def read_status(run_dir: Path) -> RunStatus:
         evaluations = extract_evaluations(
             _read_last_records(run.metrics, EVALUATION_KEYS)
         )
+        changes = _read_changes(run)
         members: list[MemberStatus] = []
         reported_step = 0
         if type(num_ranks := info.get("members")) is int and num_ranks <= MAX_MEMBERS:
@@ -185,11 +200,15 @@ def read_status(run_dir: Path) -> RunStatus:
     # that step has a checkpoint. A sweep deletes the checkpoints of most trials, so for
     # those, the sweep's journal of results says whether they finished.
     verdict = None if saved_steps else _read_verdict(run_dir)
-    is_saved = step in saved_steps or verdict == "finished"
+    copy = _find_copy(run, saved_steps)
+    is_saved = (step in saved_steps and copy is None) or verdict == "finished"
     if find_converged_step(records) == step:
         total_steps = step
+    group = read_group(run_dir) if owner else None
     if owner:
         state = _apply_presence(run_dir, members)
+        if group:  # Stages train only as whole replicas, so a count of sites misleads.
+            state = "training" if group.is_training else "waiting"
     elif is_saved and total_steps is not None and step >= total_steps:
         state = "finished"
     elif is_saved and stop_rule and _has_stopped_early(run, stop_rule):
@@ -203,6 +222,8 @@ def read_status(run_dir: Path) -> RunStatus:
     if owner and any(member.state == "present" for member in members):
         step = max(step, _read_coordinated_step(run_dir))
     step_seconds = _estimate_step_seconds(loss_records)
+    if group and group.pace:  # The log needs 20 steps, which may take hours.
+        step_seconds = group.pace.step_seconds
     seconds_left = None
     if state == "training" and total_steps and step_seconds:
         seconds_left = step_seconds * (total_steps - step)
@@ -210,6 +231,8 @@ def read_status(run_dir: Path) -> RunStatus:
     for saved in saved_steps:
         with contextlib.suppress(OSError):  # Resuming reports a damaged checkpoint.
             archived += [saved] * run.is_archived(saved)
+    norm = last_record.get("grad_norm")
+    skips = (record.get("skipped_steps", 0) for record in records)
     return RunStatus(
         run=show_urls(run_dir),
         scheme=str(info.get("scheme")),
@@ -228,6 +251,29 @@ def read_status(run_dir: Path) -> RunStatus:
         masked=masks.is_masked,
         roster=masks.roster or None,
         archived=tuple(archived),
+        group=group,
+        copy=copy,
+        lacks_model=lacks_model(run_dir),
+        grad_norm=norm if is_number(norm) else None,
+        skipped_steps=sum(filter(is_number, skips)),
+        changes=changes,
+    )
+
+
+def _find_copy(run: RunDirectory, saved_steps: Sequence[int]) -> int | None:
+    """Returns the newest step if it is a coordinator's copy, and not a final model."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        if "copied_replica" in run.peek_at_meta(saved_steps[-1]):
+            return saved_steps[-1]
+    return None
+
+
+def _read_changes(run: RunDirectory) -> tuple[dict[str, Any], ...]:
+    return tuple(
+        {"step": record["step"], "text": str(text)}
+        for record in _read_last_records(run.metrics, ["changed"])
+        if isinstance(record["changed"], list)
+        for text in record["changed"]
     )
 
 

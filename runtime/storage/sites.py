@@ -47,10 +47,24 @@ def read_site_names(run_dir: Path) -> dict[str, str]:
 
 def list_archived_at_sites(run_dir: Path) -> list[int]:
     """Returns the steps that a coordinator's sites keep for good, if any."""
-    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-        data = files.read_regular(run_dir, RECORD_FILE, MAX_RECORD_BYTES)
-        return [check_type(int, step) for step, _ in parse_json(data)["archived"]]
+    with contextlib.suppress(ValueError, TypeError, KeyError):
+        entries = peek_at_record(run_dir)["archived"]
+        return [check_type(int, step) for step, _ in entries]
     return []
+
+
+def peek_at_record(run_dir: Path) -> dict[str, Any]:
+    """Returns the unchecked fields of a coordinator's record, if it is readable."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        data = files.read_regular(run_dir, RECORD_FILE, MAX_RECORD_BYTES)
+        return check_type(dict, parse_json(data))
+    return {}
+
+
+def lacks_model(run_dir: Path) -> bool:
+    """Returns whether a served run has ended, and its model is still at the sites."""
+    record = peek_at_record(run_dir)
+    return bool(record.get("result")) and not record.get("has_model")
 
 
 def label_sites(run_dir: Path, *sites: int) -> str:

@@ -2,12 +2,14 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.runtime.federation.record import Record
 from diamond.runtime.storage.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.saving.run_directory import open_run
@@ -52,6 +54,12 @@ def test_a_run_that_trains(call, folder):
         "masked": False,
         "roster": None,
         "archived": [],
+        "group": None,
+        "copy": None,
+        "lacks_model": False,
+        "grad_norm": None,
+        "skipped_steps": 0,
+        "changes": [],
         "run": str(folder),
         "scheme": "digits",
         "state": "training",
@@ -137,3 +145,34 @@ def test_it_imports_nothing_heavy(folder):
     code, *loaded = done.stderr.splitlines()[-1].split()
     assert code == "0"
     assert not HEAVY & set(loaded)
+
+
+def test_norms_skips_changes_and_a_low_rate_are_shown(call, folder):
+    more = [
+        {"step": 40, "changed": ["`clip` was 1\x1b[2J"]},
+        RECORDS[-1] | {"step": 50, "skipped_steps": 2.0},
+        RECORDS[-1] | {"step": 60, "skipped_steps": 1.0, "grad_norm": 7.5},
+    ]
+    more[-1]["examples_per_second"] = 0.26
+    with (folder / "metrics.jsonl").open("a") as log:
+        log.writelines(json.dumps(record) + "\n" for record in more)
+    head, row, skips, change = call("status", folder)[1].splitlines()
+    assert head.endswith("grad norm") and row.split()[-4:] == ["0.26", "-", "30", "7.5"]
+    assert skips.endswith("`skip_spikes` has skipped 3 of the recent steps")
+    assert change.endswith("changed at step 40: '`clip` was 1\\x1b[2J'")
+
+
+def test_a_copy_at_the_coordinator_is_not_the_model(call, folder):
+    manifest = folder / "checkpoints" / "step-00000030" / "MANIFEST.json"
+    manifest.write_text(json.dumps({"meta": {"copied_replica": 0}}))
+    assert (
+        "copy is of step 30, so a lost stage would cost 10 steps"
+        in (call("status", folder)[1])
+    )
+    shutil.copy(manifest, folder / "checkpoints" / "step-00000040")
+    RunDirectory(folder).write_info("digits", steps=40)
+    (folder / "sites").mkdir()
+    Record(result={"steps": 40}).write(folder)
+    (run,) = read(call, folder)
+    assert (run["state"], run["copy"], run["lacks_model"]) == ("stopped", 40, True)
+    assert "serve again to collect it" in call("status", folder)[1]

@@ -5,6 +5,7 @@ contacting the training processes. The command therefore also works for finished
 and for runs on other hosts that share the file system.
 """
 
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,6 +41,9 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     gets a line about its members, and a private run its promise. Another line lists
     the checkpoints that train.archive keeps.
 
+    The coordinator of a served pipeline shows each site's device, its shares of
+    computing and waiting and the rates of its link, and says who sets the pace.
+
     A run is `stopped` after an interruption or a failure, `restarting` while `launch`
     restarts its processes, and `finished early` if `patience` ended it. For actors, the
     JSON output has `members`, with each one's `state` (`awaited`, `present` or `lost`),
@@ -47,6 +51,7 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
+    from diamond.runtime.monitoring.group_text import format_group
     from diamond.runtime.monitoring.status import read_status
     from diamond.runtime.privacy.promise import TITLE, format_promise
     from diamond.runtime.training.saving.run_directory import list_runs
@@ -55,10 +60,18 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     if output_format == "json":
         print_json([asdict(run_status) for run_status in statuses])
     else:
-        click.echo("\n".join(format_table([COLUMNS, *map(_format_row, statuses)])))
+        rows = [COLUMNS, *map(_format_row, statuses)]
+        if any(x.grad_norm is not None for x in statuses):
+            norms = ["grad norm", *(_format_number(x.grad_norm) for x in statuses)]
+            rows = [[*row, norm] for row, norm in zip(rows, norms, strict=True)]
+        click.echo("\n".join(format_table(rows)))
         for run_status in statuses:
-            if run_status.members:
+            if group := run_status.group:
+                click.echo(f"{run_status.run}: " + "\n  ".join(format_group(group)))
+            elif run_status.members:
                 click.echo(_describe_members(run_status))
+            for remark in _iter_remarks(run_status):
+                click.echo(f"{run_status.run}: {remark}")
             if run_status.archived:
                 click.echo(_describe_archive(run_status))
             if run_status.masked:
@@ -69,7 +82,7 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
 def _format_row(run_status: "RunStatus") -> list[str]:
     """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
-    from diamond.runtime.console.progress import format_duration
+    from diamond.runtime.console.progress import format_duration, format_rate
 
     total = "" if run_status.steps is None else f"/{run_status.steps:,}"
     metrics = (
@@ -77,16 +90,40 @@ def _format_row(run_status: "RunStatus") -> list[str]:
         for name, value in run_status.evaluation.items()
     )
     seconds_left = run_status.seconds_left
+    rate = run_status.examples_per_second
     return [
         run_status.run,
         run_status.state,
         f"{run_status.step:,}{total}",
         _format_number(run_status.loss),
         "  ".join(metrics) or "-",
-        _format_number(run_status.examples_per_second, ",.0f"),
+        "-" if rate is None else format_rate(rate),
         "-" if seconds_left is None else format_duration(seconds_left),
         _format_number(run_status.checkpoint, ","),
     ]
+
+
+def _iter_remarks(run_status: "RunStatus") -> Iterator[str]:
+    """Yields lines on the work at risk, on skipped steps and on changed settings."""
+    from diamond.dsl.diagnostics.wording import format_count
+
+    copy = run_status.copy
+    if run_status.lacks_model:
+        advice = "" if run_status.process else "; serve again to collect it"
+        yield f"training has ended, but the model is still at the sites{advice}"
+    elif copy is not None:
+        cost = format_count(run_status.step - copy, "step")
+        yield (
+            f"the coordinator's copy is of step {copy:,}, so a lost stage would "
+            f"cost {cost}"
+        )
+    elif run_status.group and 0 < run_status.step != run_status.steps:
+        yield "the coordinator has no copy yet, so a lost stage would cost all steps"
+    if count := run_status.skipped_steps:
+        yield f"`skip_spikes` has skipped {count:g} of the recent steps"
+    for change in run_status.changes:
+        text = change["text"] if change["text"].isprintable() else ascii(change["text"])
+        yield f"changed at step {change['step']:,}: {text}"
 
 
 def _describe_members(run_status: "RunStatus") -> str:

@@ -16,6 +16,6 @@ end, and at `site.py`, a site's end. A connection comes about in these steps:
    (`spool.py`), so that it also goes on after a restart.
 
 `rpc.py` has the settings of gRPC, and `limits.py` bounds what a peer may demand.
-`traffic.py` estimates the bytes on the network, and `extra.py` checks that the optional
-libraries are installed.
+`traffic.py` estimates the bytes on the network, and `arrivals.py` measures their rate.
+`extra.py` checks that the optional libraries are installed.
 """

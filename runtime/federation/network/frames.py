@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 
 from diamond.runtime.federation.network import traffic
+from diamond.runtime.federation.network.arrivals import Arrivals
 
 DATA, BEAT, BYE = b"D", b"H", b"B"
 BEAT_FIELDS = struct.Struct(">QfI")
@@ -37,6 +38,9 @@ FIRST_WINDOW_BYTES, WINDOW_BYTES = 2**19, 8 * 2**20
 MAX_LOST_SHARE = 0.1
 # A peer counts as sending for this long after it has used a good part of its window.
 BUSY_SECONDS = 2.0
+# The receiver can only time a message of several frames (`arrivals.py`). After this
+# many of one frame, messages therefore begin with the smallest, until one has a second.
+MAX_UNTIMED_MESSAGES = 8
 
 # These are the bytes of one message. A None among them ends the current frame, so that
 # heartbeats can pass while the following bytes take long to produce.
@@ -58,10 +62,14 @@ class SentFrames:
         self._transfer_end = 0  # This many frames lead up to the latest transfer's end.
         # This is about what the link carries within a timeout.
         self._recent_bytes = 0.0
+        self._num_untimed = 0
 
     def cut(self, buffers: Buffers) -> Iterator[bytes]:
         """Yields a message's frames, each of the size that suits the link by then."""
         frame, size = bytearray(DATA), self._choose_size()
+        self._num_untimed += 1
+        if self._num_untimed > MAX_UNTIMED_MESSAGES:
+            size = MIN_FRAME_BYTES
         for buffer in buffers:
             ends_frame = buffer is None and frame != DATA
             while buffer or ends_frame:
@@ -73,6 +81,7 @@ class SentFrames:
                     yield bytes(frame)
                     frame, size = bytearray(DATA), self._choose_size()
                     ends_frame = False
+                    self._num_untimed = 0
         if frame != DATA:
             yield bytes(frame)
 
@@ -121,10 +130,12 @@ class ReadFrames:
 
     Attributes:
         num_bytes: The total size of the waiting frames.
+        arrivals: Is told of each frame that is taken, and of when it had arrived.
     """
 
     def __init__(self) -> None:
-        self._frames: deque[bytes] = deque()
+        self._frames: deque[tuple[bytes, float]] = deque()
+        self.arrivals = Arrivals()
         self._changed = threading.Condition()
         self._ending: Exception | None = None
         self.num_bytes = 0
@@ -132,7 +143,7 @@ class ReadFrames:
     def add(self, frame: bytes) -> None:
         """Queues a frame without blocking."""
         with self._changed:
-            self._frames.append(frame)
+            self._frames.append((frame, time.monotonic()))
             self.num_bytes += len(frame)
             self._changed.notify_all()
 
@@ -155,9 +166,11 @@ class ReadFrames:
                 if self._ending:
                     raise self._ending
                 self._changed.wait()
-            self.num_bytes -= len(self._frames[0])
+            frame, arrived_at = self._frames.popleft()
+            self.arrivals.add(len(frame), arrived_at)
+            self.num_bytes -= len(frame)
             self._changed.notify_all()
-            return self._frames.popleft()
+            return frame
 
 
 class Windows:

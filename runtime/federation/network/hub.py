@@ -233,6 +233,11 @@ class Hub:
         found = self._connections.get(connection)
         return found.stream.hold.absence if found else 0.0
 
+    def measure_rate(self, connection: int) -> float | None:
+        """Returns the bits a second of a site's upload while it is busy, if known."""
+        found = self._connections.get(connection)
+        return found.stream.arrivals.measure_rate() if found else None
+
     def is_stalled(self, connection: int, since: float, patience: float) -> bool:
         """Returns whether no message has made progress for `patience` seconds.
 

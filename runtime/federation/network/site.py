@@ -370,6 +370,10 @@ class Connection:
         """Ends the connection at once if closing it would wait for a transfer."""
         self._stream.abandon_transfer()
 
+    def measure_rate(self) -> float | None:
+        """Returns the bits a second of the download while it is busy, if known."""
+        return self._stream.arrivals.measure_rate()
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return not self._inbox.empty()

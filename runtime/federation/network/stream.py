@@ -76,6 +76,7 @@ class Stream:
         moved_at: The monotonic time at which a message last made progress, in either
             direction. Heartbeats do not count.
         hold: Lets the owner keep the stream open beyond its timeout.
+        arrivals: Measures the rate at which the peer's messages arrive.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Stream:
         # applies to one tick only.
         self._patience: float | None = None
         self._sent, self._backlog = SentFrames(), ReadFrames()
+        self.arrivals = self._backlog.arrivals
         self._num_read = 0  # DATA frames
         # These are the bytes decoded during this call, and the count at which the peer
         # needs the next confirmation.
@@ -341,6 +343,7 @@ class Stream:
             while True:
                 size = 0
                 message = self.transfers.decode(read_into, self._check)
+                self.arrivals.end_message()
                 if chunk:
                     raise MalformedError("it is longer than its header says")
                 with self._changed:
