@@ -1,7 +1,8 @@
 """Names what a run may ask for that not every engine or command provides.
 
 A *need* is such a feature of a scheme, the user's declaration of a run, and an *option*
-is such a wish on the command line. Each has a row in the table of `support.py`.
+is such a wish on the command line. Each has a row in the table of `support.py`, and
+each *runner*, an engine or a command, has a column.
 """
 
 from collections.abc import Iterable
@@ -29,6 +30,25 @@ from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries import members, roles
 from diamond.dsl.vocabulary.queries.traits import BLOCKWISE_CODECS
 from diamond.dsl.vocabulary.sums import learns_by_sums
+
+# These runners train in a run directory. The rows of options concern only them.
+ENGINES = {
+    "mesh": "the mesh engine",
+    "reference": "the reference engine",
+    "actors": "`--engine actors`",
+    "server": "the parameter server of `--engine actors`",
+    "stages": "stages on hosts of their own",
+    "serve": "`diamondc serve`",
+    "served_stages": "sites that are stages",
+}
+RUNNERS = {
+    "compile": "`diamond.compile`",
+    **ENGINES,
+    "compare": "`diamondc compare`",
+    "compare_to": "`diamondc compare --to`",
+    "plan": "`diamondc plan`",
+    "sweep": "`diamondc sweep`",
+}
 
 
 class Need(Enum):
@@ -60,7 +80,8 @@ class Need(Enum):
     SPIKED_CORRECTION = "`skip_spikes` beside a drift `correction`"
     REDUNDANCY = "a `quorum` or other `redundancy`"
     ROBUST = "a robust mean"
-    PARTITION = "`partition`"
+    PARTITION = "a `partition` other than by `files`, or of a table or an inner axis"
+    MOVING_METRICS = "`keep` or `stop` beside a `quorum` and `partition = files`"
     PLUGIN_DATA = "data from a plugin"
     BALANCED = "`weights = balanced`"
     PHASES = "a schedule of terms on the outermost axis"
@@ -125,6 +146,8 @@ def list_needs(scheme: Scheme) -> list[Need]:
     loss = scheme.train.loss
     pipelines = [term for _, term in roles.iter_active_strategies(scheme, Pipeline)]
     transformer = scheme.model if isinstance(scheme.model, Transformer) else None
+    is_table = isinstance(scheme.data, Table)
+    has_files = roles.has_private_files(scheme) and bool(outer) and not is_table
     has_need = {
         Need.SUMS: learns_by_sums(scheme.model),
         Need.POPULATION: roles.has_population(scheme),
@@ -154,7 +177,10 @@ def list_needs(scheme: Scheme) -> list[Need]:
         Need.SPIKED_CORRECTION: bool(scheme.train.skip_spikes) and has_correction,
         Need.REDUNDANCY: any(block.redundancy for block in scheme.replicas),
         Need.ROBUST: members.count_witnesses(scheme) > 1,
-        Need.PARTITION: roles.get_partition(scheme) is not None,
+        Need.PARTITION: roles.get_partition(scheme) is not None and not has_files,
+        Need.MOVING_METRICS: has_files
+        and any(block.redundancy for block in outer)
+        and bool(scheme.train.keep or scheme.train.stop),
         Need.PLUGIN_DATA: isinstance(scheme.data, PluginData),
         Need.BALANCED: isinstance(loss, CrossEntropy) and loss.weights == "balanced",
         Need.PHASES: any(

@@ -1,7 +1,7 @@
 """Says which features and options work with which engines and commands, in one table.
 
 A *runner* is an engine or a command that executes a scheme, the user's declaration of a
-run. The runners are the table's columns, and `needs.py` names its rows. A runner calls
+run. `needs.py` names the table's rows, and the runners in its columns. A runner calls
 `check_support` and `check_option_support`, and has no list of refusals of its own.
 docs/reference/support.md is generated from the same table.
 """
@@ -9,30 +9,11 @@ docs/reference/support.md is generated from the same table.
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-from diamond.dsl.needs import WHOLE_PIPELINE_NEEDS, Need, Option, list_needs
+from diamond.dsl.needs import RUNNERS, WHOLE_PIPELINE_NEEDS, Need, Option, list_needs
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import find_inexact_inner_axes
 from diamond.dsl.vocabulary.registry import term_name
-
-# These runners train in a run directory. The rows of options concern only them.
-ENGINES = {
-    "mesh": "the mesh engine",
-    "reference": "the reference engine",
-    "actors": "`--engine actors`",
-    "server": "the parameter server of `--engine actors`",
-    "stages": "stages on hosts of their own",
-    "serve": "`diamondc serve`",
-    "served_stages": "sites that are stages",
-}
-RUNNERS = {
-    "compile": "`diamond.compile`",
-    **ENGINES,
-    "compare": "`diamondc compare`",
-    "compare_to": "`diamondc compare --to`",
-    "plan": "`diamondc plan`",
-    "sweep": "`diamondc sweep`",
-}
 
 
 class Cell(NamedTuple):
@@ -70,7 +51,7 @@ _UNPROTECTED = Cell(
 )
 _ONE_SOURCE = Cell(
     "not yet",
-    "only site 0 has data",
+    "only first stages have data, and share just its counts and shapes",
     "change the scheme, or use `diamondc launch --engine actors`",
 )
 _EARLY_NORM = Cell("not yet", "they take the norm before the correction", _USE_MESH)
@@ -183,6 +164,13 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         ),
     },
     Need.PARTITION: {"served_stages": _ONE_SOURCE},
+    Need.MOVING_METRICS: {
+        "served_stages": Cell(
+            "never",
+            "any replica may evaluate, and each has other held-out examples",
+            "remove one of them",
+        )
+    },
     Need.PLUGIN_DATA: {"served_stages": _ONE_SOURCE},
     Need.BALANCED: {"served_stages": _ONE_SOURCE},
     Need.PHASES: {

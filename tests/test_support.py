@@ -18,8 +18,8 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.dsl.needs import Need, Option, list_needs
-from diamond.dsl.support import ABSENT, ENGINES, RUNNERS, SUPPORT, get_cell
+from diamond.dsl.needs import ENGINES, RUNNERS, Need, Option, list_needs
+from diamond.dsl.support import ABSENT, SUPPORT, get_cell
 from diamond.dsl.vocabulary import FAMILIES, Local, Replicas, Scheme, Train
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.cli.command import diamondc
@@ -140,7 +140,13 @@ COMMON = {
     Need.ROBUST: write_scheme(
         SITES.replace("2", "4") % "centralization = allreduce(reduce = median)"
     ),
-    Need.PARTITION: write_transformer(data=SPLIT_TEXT),
+    Need.PARTITION: write_transformer(data=f"{WEB}; partition = even"),
+    Need.MOVING_METRICS: write_transformer(
+        data=SPLIT_TEXT,
+        train="evaluate = 2; keep = best",
+        layout=SITES
+        % "consistency = local(every = 2); redundancy = quorum(members = 1)",
+    ),
     Need.PLUGIN_DATA: re.sub("data text .*", "data noise { }", write_transformer()),
     Need.BALANCED: write_classifier("blocks { }").replace(
         "steps = 2;", "steps = 2; loss = cross_entropy(weights = balanced)"

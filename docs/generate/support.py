@@ -6,7 +6,8 @@ others do not.
 
 from collections import defaultdict
 
-from diamond.dsl.support import ABSENT, ENGINES, RUNNERS, SUPPORT, WORKS, get_cell
+from diamond.dsl.needs import ENGINES, RUNNERS
+from diamond.dsl.support import ABSENT, SUPPORT, WORKS, get_cell
 from docs.generate.markdown import table
 
 TITLES = {runner: name.replace("diamondc ", "") for runner, name in RUNNERS.items()} | {

@@ -96,6 +96,7 @@ class Offer(Message, kind="scheme"):
         hosts: The number of sites, if each is one stage of a replica of a pipeline.
         origin: `[step, history]` of the checkpoint that the run branches from, if any.
         base: The digests of a pretrained model, if any; see `base_copies.py`.
+        description: What the stages of a pipeline know of its data, once it is settled.
         plugins: The digest of each plugin by its file name. No code is ever sent.
     """
 
@@ -108,6 +109,7 @@ class Offer(Message, kind="scheme"):
     hosts: int | None = None
     origin: Any = None
     base: dict[str, dict[str, str]] | None = None
+    description: Any = field(default=None, kw_only=True)
     plugins: dict[str, Any] = field(kw_only=True)
 
 

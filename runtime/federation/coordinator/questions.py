@@ -53,6 +53,8 @@ class Questions:
         drop: Ends a connection for a reason.
     """
 
+    may_ask_for_scans = True
+
     def __init__(
         self,
         scheme: Scheme,
@@ -69,7 +71,8 @@ class Questions:
         self._guests, self._drop = guests, drop
         self._label = partial(label_sites, run_dir)
         self._save_record = partial(record.write, run_dir)
-        has_scan, self._has_table = has_scans(scheme), isinstance(scheme.data, Table)
+        has_scan = self.may_ask_for_scans and has_scans(scheme)
+        self._has_table = isinstance(scheme.data, Table)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
         kinds[-1:-1] = totals.QUESTIONS if is_masked(scheme) else ()
         fields = {"value": accept_any, "mark": accept_any}

@@ -255,5 +255,10 @@ class Reception:
         record, digest = self.record, digest_tokenizer(self.tokenizer or None)
         about = record.scheme, record.run, record.format, record.num_restarts
         more = self.listing or None, record.hosts, record.origin, self.base
-        offer = protocol.Offer(*about, digest, *more, plugins=self._plugins)
+        # Only among stages does a site lack a summary.
+        summaries = self.record.gathered.get(protocol.SUMMARY, [])
+        description = summaries[0] if None in summaries else None
+        offer = protocol.Offer(
+            *about, digest, *more, description=description, plugins=self._plugins
+        )
         self.send(guest, offer)

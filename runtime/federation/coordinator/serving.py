@@ -34,6 +34,7 @@ from diamond.runtime.federation.coordinator.transport import SiteTransport
 from diamond.runtime.federation.growth import add_sites
 from diamond.runtime.federation.protocol import SUMMARY
 from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.federation.stages.readers import describe_readers
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import (
     Study,
@@ -196,7 +197,7 @@ class StageServing(Serving[StageStudy]):
         size, count = self.hosted.axis.size, self.hosted.num_replicas
         spans = ", ".join(f"{r * size} to {(r + 1) * size - 1}" for r in range(count))
         note = f"the stages of the {count} replicas are the sites {spans}"
-        return f"{note}; only site 0 needs the data" if count > 1 else None
+        return f"{note}; {describe_readers(self.hosted)}" if count > 1 else None
 
     def choose_min_sites(self, wanted: int | None) -> int:
         """Returns the number of all sites, since no step can do without a stage."""
@@ -213,16 +214,18 @@ class StageServing(Serving[StageStudy]):
     def plan(
         self, record: Record, root: Path, run_dir: Path, note: LogFn
     ) -> StageStudy:
-        """Plans for the data of site 0."""
+        """Plans for the described data, and records how much of it is evaluated."""
         description, rules = record.gathered[SUMMARY][0], find_rules(record.format)
         run = RunDirectory(run_dir.resolve())
-        return plan_stages(
+        study = plan_stages(
             self.hosted, root, run, description, note, is_traced=True, rules=rules
         )
+        record.gathered[SUMMARY][0] = study.description
+        return study
 
     def review(self, study: StageStudy, note: LogFn) -> None:
-        """Says how the model is cut. Site 0 makes the checks that precede any run."""
-        for line in describe_stages(study.job):
+        """Says how the model is cut and evaluated. Sites with data make the checks."""
+        for line in (*describe_stages(study.job), *study.budget.describe()):
             note(line)
 
 

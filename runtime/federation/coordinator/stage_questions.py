@@ -1,50 +1,94 @@
-"""Receives the sites of a pipeline, of which only site 0 has data to describe.
+"""Receives the sites of a pipeline, of which only the readers have data to describe.
 
 The other sites send a summary without a value. The answer, which is the same for all,
-has the description of site 0 and None for each other site.
+has the run's description of the data, and then None for each other site.
 """
 
 from typing import Any
 
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.federation import changes
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
-from diamond.runtime.federation.stages.batches import check_description
+from diamond.runtime.federation.stages import batches
+from diamond.runtime.federation.stages.readers import list_readers
 
 
 class StageQuestions(Questions):
-    """`Questions` that are answered as soon as site 0 has described its data."""
+    """`Questions` that are answered as soon as all distinct data has been described."""
+
+    may_ask_for_scans = False  # The readers must encode their examples alike already.
+
+    @property
+    def _readers(self) -> range:
+        hosted = find_hosted_pipeline(self._scheme)
+        assert hosted is not None
+        return list_readers(hosted)
+
+    @property
+    def _sources(self) -> range:
+        """The readers whose data defines the run. Any others have copies."""
+        return self._readers if has_private_files(self._scheme) else range(1)
 
     def _take_value(
         self, guest: Guest, kind: str, value: Any, mark: str, port: int
     ) -> None:
-        if guest.site > 0:
+        if guest.site not in self._readers:
             if value is not None:
-                raise ValueError("described data, which only site 0 has")
+                raise ValueError("described data, which its stage does not read")
             return
-        check_description(value)
-        if self._answers.get(kind, [value])[0] == value:
+        batches.check_description(value)
+        if len(self._sources) > 1 and "files" not in value:
+            raise ValueError("sent no digest of its data")
+        [settled, *_] = self._answers.get(kind, [value])
+        if batches.is_described(value, settled, self._readers.index(guest.site)):
             return
         if self._record.saved:
             raise ValueError(
                 "has other data than the run began with: restore it, or have the "
                 "coordinator start anew in another directory with --out"
             )
+        if guest.site and (reason := self._find_misfit(value, settled)):
+            raise ValueError(reason)
         self._record.restart()
         self._save_record()
-        cause = f"site {self._label(0)} {changes.CHANGED}"
+        cause = f"site {self._label(guest.site)} {changes.CHANGED}"
         raise changes.RestartError(cause, port)
 
+    def _find_misfit(self, value: Any, first: Any) -> str | None:
+        """Returns why a reader cannot train with site 0, as a phrase, or None."""
+        if len(self._sources) == 1 and not batches.is_described(value, first, 0):
+            return (
+                "has other data or another tokenizer than site 0: give it a copy of "
+                "those files, or serve with `partition = files`"
+            )
+        if not batches.is_compatible(value, first):
+            return (
+                "differs from site 0 in its tokenizer, its use of the `separator`, its "
+                "classes or the shapes of its examples: prepare all files alike"
+            )
+        return None
+
     def _note_missing(self, kind: str) -> None:
-        # Only the first site to answer causes the note, so that it stands once.
+        # Only the first site to answer causes the notes, so that they stand once.
         answered = self._values[kind]
-        if kind not in self._answers and len(answered) == 1 and 0 not in answered:
-            self._note(f"waiting for site {self._label(0)}, which has the data")
+        if kind not in self._answers and len(answered) == 1:
+            for site in (x for x in self._sources if x not in answered):
+                self._note(f"waiting for site {self._label(site)}, which has the data")
 
     def _close_question(self, kind: str) -> bool:
-        if 0 not in self._values[kind]:
+        values = self._values[kind]
+        for guest in list(self._guests.values()):
+            value = guest.awaits and 0 in values and values.get(guest.site)
+            if value and (reason := self._find_misfit(value, values[0])):
+                self.withdraw(guest)
+                guest.awaits = None
+                self._drop(guest, reason)
+        if any(site not in values for site in self._sources):
             return False
-        self._answers[kind] = [self._values[kind][0], *[None] * (self._num_sites - 1)]
+        merged = batches.merge_descriptions([values[x] for x in self._sources])
+        self._answers[kind] = [merged, *[None] * (self._num_sites - 1)]
         self._record.gathered = self._answers
         self._save_record()
         return True

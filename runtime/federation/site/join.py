@@ -59,6 +59,7 @@ from diamond.runtime.federation.site.replica_guard import ReplicaGuard
 from diamond.runtime.federation.site.setup import Preview, SiteSetup
 from diamond.runtime.federation.site.stage import StageSite
 from diamond.runtime.federation.site.state import JoinOptions, SiteState
+from diamond.runtime.federation.stages.readers import list_readers
 from diamond.runtime.federation.study import check_site_scheme, count_bytes
 from diamond.runtime.hub.imported.folder import check_pinned
 from diamond.runtime.policy import describe_statistics
@@ -234,7 +235,8 @@ class _Site:
             check_branch_support(scheme, "serve", SetupError, has_policy)
         if state.options.data_root:
             # A later stage has no use for the data, which may be a terabyte.
-            needed = replace(scheme, data=None) if hosted and site else scheme
+            has_data = not hosted or site in list_readers(hosted)
+            needed = scheme if has_data else replace(scheme, data=None)
             root = open_root(state.options.data_root, needed, state.progress.note)
             state.options = replace(state.options, root=root)
         policies = collect_policies(scheme, state.run.path, state.options.policies)

@@ -14,9 +14,11 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.explain import describe_reading
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.site.setup import SiteSetup
+from diamond.runtime.federation.stages.readers import list_readers, open_own_data
 from diamond.runtime.federation.stages.study import plan_stages
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.policy.daily_limit import collect_policies
@@ -42,10 +44,14 @@ def rehearse_site(
     if site >= num_sites:
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
     if hosted:
-        if site > 0:  # What it sends depends on the data, which only site 0 has.
+        if site not in list_readers(hosted):  # What it sends depends on others' data.
             return describe_study(scheme, site, "the scheme", None, (), num_hosts)
         run = RunDirectory(Path())  # Nothing is read from it or written to it.
-        stages = plan_stages(hosted, Path(), run, None, note, descriptions=descriptions)
+        opened = open_own_data(hosted, site, ReadOptions(log=note), descriptions)
+        assumed = opened.assume_alike(hosted)
+        stages = plan_stages(hosted, Path(), run, assumed, note, own=opened.data)
+        for line in stages.budget.describe():
+            note(line)
         return describe_study(scheme, site, "the scheme", (stages.session.data, stages))
     policies = collect_policies(scheme, Path(), own)
     check_budgets(scheme, Path(), policies, note)

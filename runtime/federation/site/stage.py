@@ -20,6 +20,7 @@ from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stag
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.old_formats import Rules
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import RunError, explain_out_of_memory
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.inputs import encode_inputs
@@ -32,8 +33,9 @@ from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.stage_duties import SiteStageDuties
 from diamond.runtime.federation.site.stage_guard import StageGuard
 from diamond.runtime.federation.site.state import SiteState
-from diamond.runtime.federation.stages.batches import check_description
+from diamond.runtime.federation.stages.batches import check_description, is_described
 from diamond.runtime.federation.stages.disclosure import list_stage_disclosures
+from diamond.runtime.federation.stages.readers import list_readers, open_own_data
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.storage.run_layout import DISCLOSURES, STAGE
@@ -44,12 +46,16 @@ def _open_study(
 ) -> StageStudy:
     """Returns the study once the site has agreed to it.
 
-    Site 0 describes its data only after its user has agreed. Any other site needs that
-    description to know what it would send, so it asks for it first.
+    A site with data describes it only after its user has agreed. Any other site needs
+    the run's description to know what it would send, so it asks for that first.
     """
     options, note = state.options, state.progress.note
     base = state.open_base(hosted.scheme)
-    base.check_settings(has_data=state.identity.site == 0)
+    site, own = state.identity.site, None
+    base.check_settings(has_data=site in list_readers(hosted))
+    if site in list_readers(hosted):
+        reading = ReadOptions(options.root, log=note, rules=rules)
+        own = open_own_data(hosted, site, reading, options.descriptions)
 
     def plan_and_agree(description: Any) -> StageStudy:
         study = plan_stages(
@@ -58,27 +64,42 @@ def _open_study(
             state.run,
             description,
             note,
+            own=own.data if own else None,
             rules=rules,
-            descriptions=options.descriptions,
         )
         base.check_weights(study.list_unread(state.identity.site))
         study.known_tokenizer = state.tokenizer
         state.agree(hosted.scheme, (study.session.data, study), None)
         return study
 
-    if state.identity.site == 0:
-        study = plan_and_agree(None)
-        link.send(protocol.Summary(study.description))
-        receive_answer(link)
-        return study
-    note("this site needs no data; waiting for site 0 to describe its own")
-    link.send(protocol.Summary(None))
+    if own is None:
+        note("this site needs no data; waiting for a description of it")
+        return plan_and_agree(_gather_description(link, None))
+    # A run that has begun keeps its description, even if a new run would get another.
+    replica, assumed = site // hosted.axis.size, state.offered_description
+    if not (assumed and is_described(own.description, _check(assumed), replica)):
+        assumed = own.assume_alike(hosted)
+    study = plan_and_agree(assumed)
+    # If the run has no digests, the user has not agreed to send any.
+    told = {key: x for key, x in own.description.items() if key in assumed}
+    settled = _gather_description(link, told)
+    require(is_described(own.description, settled, replica), "the use of other data")
+    return study if settled in (assumed, study.description) else plan_and_agree(settled)
+
+
+def _gather_description(link: Link, own: Any) -> Any:
+    """Sends any description of this site's data, and returns that of the run."""
+    link.send(protocol.Summary(own))
+    return _check(next(iter(receive_answer(link).values), None))
+
+
+def _check(description: Any) -> Any:
+    """Returns a description from the coordinator, unless it is malformed."""
     try:
-        description, *_ = receive_answer(link).values
         check_description(description)
     except ValueError:
         refuse("the use of malformed counts")
-    return plan_and_agree(description)
+    return description
 
 
 class StageSite:

@@ -142,6 +142,11 @@ class SiteState:
         self.stack.close()  # This frees what was reserved of a privacy budget.
         return False
 
+    @property
+    def offered_description(self) -> Any:
+        """The unchecked description of a pipeline's data, if the run has one yet."""
+        return self._offer.description
+
     def open_base(self, scheme: Scheme) -> BaseCopy:
         """Returns the site's copy of any pretrained model, to be compared."""
         return BaseCopy(

@@ -2,12 +2,13 @@
 
 Site i runs stage i of the pipeline on the outermost axis, with the steps of
 `actors/stages/`. The sites accept no connection, so every message between two stages,
-a *post*, goes through the coordinator. Only site 0 has the data. If the pipeline has
-replicas, site r S + s runs stage s of S in replica r.
+a *post*, goes through the coordinator. If the pipeline has replicas, site r S + s runs
+stage s of S in replica r.
 
 Start reading at `study.py`. Both ends derive the following from it:
 
-1. Site 0 describes its data, and the others plan with that description (`batches.py`).
+1. The sites with data (`readers.py`) describe it, and all plan with that description
+   (`batches.py`). It includes how many examples are evaluated (`budget.py`).
 2. Each step and evaluation calls for certain posts (`posts.py`), and for exchanges
    among the replicas of a stage (`exchanges.py`). Both ends refuse all else.
 3. Each site agrees to what will thus leave it (`disclosure.py`).

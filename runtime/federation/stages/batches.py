@@ -1,7 +1,22 @@
-"""Tells the sites without data what the data is like, so that they build its model."""
+"""Describes the data of a pipeline, so that all machines plan the same run for it.
 
+Each site that has data describes it, and the coordinator merges that into the run's
+*description*, which never changes. Beside the counts and shapes of a summary, it has:
+
+    separator   the token that ends a document, or None
+    named       the first row and the number of rows of each held-out text with a name
+    files       the number of training examples and a digest of the contents: once, or
+                under `partition = files` for each replica
+    encoding    a digest of the tokenizer and of the names of the classes
+    evaluated   how many held-out examples are evaluated, or None until it is planned
+
+A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples.
+"""
+
+import hashlib
+import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -10,9 +25,11 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import CONTENTS_KEY, select_rows
 from diamond.runtime.data.python.user_datasets import FunctionDataset, count_held_out
 from diamond.runtime.data.sites import summaries
-from diamond.runtime.data.sites.dataset import SiteCounts
+from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
+from diamond.runtime.failures import as_data_error
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.storage.untrusted_json import check_count, check_type
@@ -20,11 +37,12 @@ from diamond.runtime.storage.untrusted_json import check_count, check_type
 # These limits bound the memory that site 0 can make the others use. They apply to a
 # batch, to the batches of a round, and to the held-out examples.
 MAX_BYTES, MAX_EXAMPLES = 2**30, 2**22
+_NEWER_KEYS = "files", "encoding", "evaluated"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class RemoteData(FunctionDataset):
-    """Has the shapes and counts of the data of site 0, and made-up values.
+class PlannedData(FunctionDataset):
+    """Has the described shapes and counts, and a reader's values or made-up ones.
 
     Attributes:
         separator: The token that ends a document, across which the model masks
@@ -46,10 +64,51 @@ def describe_data(scheme: Scheme, data: Dataset) -> dict[str, Any]:
     summary: Any = summaries.summarize(scheme, data, [counts])
     named: dict[str, Array] = getattr(data, "held_out_by_name", dict)()
     separator = getattr(data, "separator", None)
+    saved = data.fingerprint.preprocessing
+    tokenizer = saved.get("chats") or json.loads(saved.get("tokenizer") or "null")
+    contents = [*data.fingerprint.digests.values()]
+    # A fingerprint has only the shapes of files that are read block by block.
+    for blocks in data.fingerprint.files.values():
+        with (
+            as_data_error(f"{blocks.path} cannot be read"),
+            blocks.path.open("rb") as file,
+        ):
+            contents.append(hashlib.file_digest(file, "sha256").hexdigest())
     return {key: summary[key] for key in ("counts", "classes", "shapes")} | {
         "separator": None if separator is None else int(separator),
         "named": {name: [int(rows[0]), len(rows)] for name, rows in named.items()},
+        "files": [[counts.num_train, _digest(contents)]],
+        "encoding": _digest([tokenizer, saved.get("classes")]),
+        "evaluated": None,
     }
+
+
+def merge_descriptions(described: Sequence[Any]) -> Any:
+    """Returns the run's description, from that of each replica with other files."""
+    if len(described) == 1:
+        return described[0]
+    num_train, num_held_out, _ = zip(*(x["counts"][0] for x in described), strict=True)
+    return described[0] | {
+        # Any replica may have to evaluate, with the same messages as the others.
+        "counts": [[sum(num_train), min(num_held_out), []]],
+        "classes": max(x["classes"] or 0 for x in described) or None,
+        "files": [x["files"][0] for x in described],
+    }
+
+
+def is_compatible(own: Any, other: Any) -> bool:
+    """Returns whether two descriptions are of examples that suit the same model."""
+    keys = "shapes", "separator", "encoding"
+    is_alike = all(own.get(key) == other[key] for key in keys if key in other)
+    return is_alike and (own["classes"] is None) == (other["classes"] is None)
+
+
+def is_described(own: Any, description: Any, replica: int) -> bool:
+    """Returns whether a replica's `own` data is that of the run's description."""
+    if len(files := description.get("files", ())) > 1:
+        is_same = own.get("files") == files[replica : replica + 1]
+        return is_same and is_compatible(own, description)
+    return all(own.get(k) == x for k, x in description.items() if k != "evaluated")
 
 
 def check_description(value: Any) -> None:
@@ -58,7 +117,8 @@ def check_description(value: Any) -> None:
     The error's text begins with a verb, so that the caller can put "site 0" before it.
     """
     try:
-        summaries.check_summary(value, ("separator", "named"))
+        newer = _NEWER_KEYS if "files" in value else ()
+        summaries.check_summary(value, ("separator", "named", *newer))
         [(_, num_held_out, _)] = value["counts"]
         [batch_size] = {shape[0] for _, shape in value["shapes"].values()}
         # Packed chats are separated by a negative number, which is no token.
@@ -68,6 +128,12 @@ def check_description(value: Any) -> None:
         for name, (start, count) in check_type(dict, value["named"]).items():
             end = check_count(start) + check_count(count)
             is_sound &= name.isprintable() and start < end <= num_held_out
+        if newer:
+            sizes, digests = zip(*value["files"], strict=True)
+            is_sound &= min(map(check_count, sizes)) > 0
+            is_sound &= all(type(x) is str for x in (*digests, value["encoding"]))
+        if (count := value.get("evaluated")) is not None:
+            is_sound &= len(value["named"]) <= check_count(count) <= num_held_out
     except (ValueError, TypeError):
         is_sound = False
     if not is_sound:
@@ -81,22 +147,56 @@ def check_description(value: Any) -> None:
         )
 
 
-def open_remote_data(scheme: Scheme, description: Any) -> RemoteData:
-    """Returns a stand-in for the data of which `describe_data` has told."""
-    data = make_stand_in(scheme, [description | {"template": None}])
-    [(_, num_held_out, _)], shapes = description["counts"], data.example_shapes()
+def open_planned_data(
+    scheme: Scheme, description: Any, own: Dataset | None
+) -> PlannedData:
+    """Returns the data of a description, with the values of a reader's `own` data."""
+    stand_in = make_stand_in(scheme, [description | {"template": None}])
+    [(_, total, _)], shapes = description["counts"], stand_in.example_shapes()
+    count, named = description.get("evaluated") or total, description["named"]
+    rows = spread_rows(total if own is None else count_held_out(own), count, named)
     held_out = {
-        name: np.broadcast_to(np.zeros((), x.dtype), (num_held_out, *x.shape[1:]))
+        name: np.broadcast_to(np.zeros((), x.dtype), (count, *x.shape[1:]))
         for name, x in shapes.items()
     }
-    return RemoteData(
-        data.batch_at,
-        held_out,
+    source = stand_in if own is None else own
+    if isinstance(own, SiteDataset):
+        # Planning may read a whole batch, so this replica's files stand in for all.
+        [files] = own.datasets.values()
+        source = replace(own, datasets=dict.fromkeys(range(len(own.counts)), files))
+    fingerprint = source.fingerprint
+    if "files" in description:
+        # All machines store the same digest, so a checkpoint is valid at any of them.
+        digests = {CONTENTS_KEY: _digest(description["files"])}
+        fingerprint = replace(
+            fingerprint, digests=digests, checksums={}, legacy_digest=None
+        )
+    bounds = {k: rows.searchsorted([x, x + n]).tolist() for k, (x, n) in named.items()}
+    return PlannedData(
+        source.batch_at,
+        held_out if own is None else select_rows(own.held_out(), rows),
         {name: x.shape for name, x in shapes.items()},
         {name: x.dtype for name, x in shapes.items()},
-        data.fingerprint,
-        data.num_examples,
-        data.num_classes,
+        fingerprint,
+        stand_in.num_examples,
+        stand_in.num_classes,
         description["separator"],
-        description["named"],
+        {name: (start, stop - start) for name, (start, stop) in bounds.items()},
     )
+
+
+def spread_rows(total: int, count: int, named: Mapping[str, Sequence[int]]) -> Any:
+    """Returns `count` evenly spread rows of `total`, with one of each named text.
+
+    Example:
+        >>> spread_rows(100, 5, {"poems": (0, 2)}).tolist()
+        [1, 13, 38, 62, 87]
+    """
+    middles = np.unique([start + n // 2 for start, n in named.values()]).astype(int)
+    others, num_left = np.delete(np.arange(total), middles), count - len(middles)
+    spaced = (2 * np.arange(num_left) + 1) * len(others) // max(2 * num_left, 1)
+    return np.union1d(middles, others[spaced])
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()

@@ -31,7 +31,7 @@ DATA_IS_READ = (
 # These lines stand in for a site's own list where its figures are not known.
 IN_GENERAL = (
     DATA_IS_READ,
-    "from site 0, the tokens of all training and held-out examples, to all other sites",
+    "from a site with data, the tokens of its training and held-out examples",
     "activations, to the next site, and their gradients, to the previous one",
     "from a last stage, the loss of each step and the held-out metrics",
     "among any replicas of a stage, its updates, and its parameters for evaluations",
@@ -60,8 +60,10 @@ def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
         in_step[what] = math.ceil(exchanged / study.num_steps)
     total = start.total() + study.num_steps * in_step.total() + model
     total += num_evaluations * in_evaluation.total()
-    is_first, is_last = site == 0, stage == study.num_stages - 1
+    is_first, is_last = site in study.readers, stage == study.num_stages - 1
     once = ["the counts and shapes of the examples, to all other sites"] * is_first
+    if is_first and "files" in study.description:
+        once.append("digests of its data and its tokenizer, to all other sites")
     steps = _format_sizes(in_step) + ["the loss"] * is_last
     steps += ["whether the step is not finite"] * study.skips_batches
     inputs = f", with {name_inputs(study)}" if is_first else ""

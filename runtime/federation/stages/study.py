@@ -1,13 +1,14 @@
 """Derives all that the coordinator and the stages of a pipeline must agree on.
 
-Site 0 plans with its data, and everybody else with the description of that data. All
-get the same cut of the model, the same posts, and the same parts in which the model is
-handed over at the end. Planning only traces the stages, and allocates none of them.
+All machines plan with the same description of the data, whether or not they have any.
+They get the same cut of the model, the same posts, and the same parts in which the
+model is handed over. Planning only traces the stages, and allocates none of them.
 """
 
 import hashlib
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,18 +23,20 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.dsl.vocabulary.queries.members import find_outer_replicas
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.preflight import list_evaluated, preflight
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.checkpoints import identity, leaves
-from diamond.runtime.data import Batch
+from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import prepare_devices
-from diamond.runtime.failures import DataError, wrap_value_errors
+from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.federation.stages import batches
+from diamond.runtime.federation.stages.budget import EvaluationBudget
 from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.posts import Allowance, Timetable, plan_posts
+from diamond.runtime.federation.stages.readers import list_readers
 from diamond.runtime.federation.study import BaseStudy, count_bytes, sketch_arrays
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.schedule import crosses_multiple
@@ -63,18 +66,19 @@ def plan_stages(
     description: Any,
     note: LogFn,
     *,
+    own: Dataset | None = None,
     is_traced: bool = False,
     **options: Any,
 ) -> "StageStudy":
-    """Plans a pipeline for the data of site 0, and returns the study.
+    """Plans a pipeline for the described data, and returns the study.
 
     Args:
         hosted: The result of `find_served_pipeline`.
-        root: The directory of the pretrained weights, and at site 0 of the data.
+        root: The directory of the pretrained weights.
         run: This machine's run directory.
-        description: The result of `describe_data`. It is None at site 0, which opens
-            the data itself.
+        description: The run's description of the data; see `batches.py`.
         note: Receives messages for the user.
+        own: This site's data, if it has any.
         is_traced: Whether this is the coordinator, for which virtual devices suffice.
         options: Further arguments of `open_session`.
     """
@@ -84,26 +88,31 @@ def plan_stages(
         precision=scheme.train.precision,
         force_virtual=is_traced,
     )
-    if description is not None:
-        options["user_data"] = batches.open_remote_data(scheme, description)
+    data = batches.open_planned_data(scheme, description, own)
+    # One replica's files do not tell the length of an epoch, or all classes.
+    has_files = has_private_files(scheme)
+    options["user_data"] = data if own is None or has_files else own
     options |= {"force_virtual": is_traced, "note": note}
     session = open_joined_session(hosted, root, **options)
-    if description is None:
+    if has_files:
+        sizes = tuple(size for size, _ in description["files"])
+        session = replace(session, task=session.task._replace(site_examples=sizes))
+    if own is not None:
         preflight(session, note)
-        description = batches.describe_data(scheme, session.data)
-        try:
-            batches.check_description(description)
-        except ValueError as error:
-            raise DataError(f"this site {error}") from None
-    return StageStudy(StageJob(hosted, session, run, note), devices, description)
+    job = StageJob(hosted, replace(session, data=data), run, note)
+    study = StageStudy(job, devices, description)
+    if description.get("evaluated", 0) is None:
+        study.limit_evaluations(own)
+    return study
 
 
 class StageStudy(BaseStudy):
-    """A pipeline as planned for the data of site 0, with one stage for each site.
+    """A pipeline as planned for the described data, with one stage for each site.
 
     Attributes:
         job: The model without its pipeline, and where it is cut.
-        description: The result of `describe_data`.
+        description: The run's description of the data.
+        readers: The sites that have data.
         shard_shapes: The shapes of one replica's share of a batch.
         batch_bytes: The size of a whole batch, before it is packed.
         get_program: Returns the program of a stage, which is compiled on first use.
@@ -119,6 +128,7 @@ class StageStudy(BaseStudy):
         hosted, self.num_steps = job.hosted, session.scheme.train.steps
         self.num_stages, self.num_replicas = hosted.axis.size, hosted.num_replicas
         self.num_sites = hosted.num_hosts
+        self.readers = list_readers(hosted)
         self.step_examples = session.step_examples // self.num_replicas
         self.shard_shapes = resize_batch(session.step_shapes, self.num_replicas, 1)
         self.batch_bytes = count_tree_bytes(session.step_shapes)
@@ -135,16 +145,30 @@ class StageStudy(BaseStudy):
             self.timetable: Timetable = plan_posts(job, get_program)
 
     @property
+    def budget(self) -> EvaluationBudget:
+        """What the evaluations cost, beside the training."""
+        planned = self.job, self.description, self.timetable
+        return EvaluationBudget(*planned, self.get_exchanges, self.is_evaluated)
+
+    def limit_evaluations(self, own: Dataset | None) -> None:
+        """Settles how many examples a new run evaluates, as all machines do alike."""
+        count = self.budget.choose_evaluated()
+        self.description = self.description | {"evaluated": count}
+        data = batches.open_planned_data(self.session.scheme, self.description, own)
+        self.session = self.job.session = replace(self.session, data=data)
+        self.timetable = plan_posts(self.job, self.get_program)
+
+    @property
     def has_own_data(self) -> bool:
         """Whether the first site of each replica reads data, and not only site 0."""
-        return find_outer_replicas(self.session.scheme).redundancy is not None
+        return len(self.readers) > 1
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a replica's share of a batch, at a site that has data."""
         return self.job.read_shard(shard_id)
 
     def read_held_out(self) -> Batch:
-        """Reads the held-out examples, at a site that has data."""
+        """Reads the held-out examples to evaluate, at a site that has data."""
         return self.session.data.held_out()
 
     def ends_round(self, step: int) -> bool:

@@ -316,7 +316,8 @@ def test_replicas_skip_a_batch_whose_loss_is_not_finite(tmp_path, monkeypatch):
 
 def open_imported(tmp_path, monkeypatch, num_sites, blocks, train=""):
     text = (
-        'model imported { folder = "base" }; data digits { batch = 8 }\n'
+        'model imported { folder = "base" }\n'
+        "data digits { batch = 8; held_out = 0.1 }\n"
         f"{blocks}; parallelism {{ pipeline(microbatches = 2) over stage }}\n"
         f"train {{ steps = 3; optimizer = sgd(lr = 0.1); precision = fp64; {train} }}"
     )

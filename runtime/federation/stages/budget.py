@@ -1,0 +1,122 @@
+"""Keeps a pipeline's evaluations to a small share of what its sites upload.
+
+An evaluation sends activations without a codec, so all held-out examples can cost as
+much as hundreds of steps. Unless the user has chosen `held_out`, a new run evaluates
+only as many as fit `MAX_SHARE`. Their number becomes part of the description of the
+data, and so never changes: metrics of other examples could not be compared.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, fields
+from typing import Any, NamedTuple
+
+from diamond.compiler.islands.stages.program import make_stage_scheme
+from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.actors.stages.evaluation import HELD_OUT, REPLICA
+from diamond.runtime.actors.stages.job import StageJob
+from diamond.runtime.data.compact import estimate_packed_shapes
+from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.federation.stages.exchanges import StageExchanges
+from diamond.runtime.federation.stages.posts import BATCH, Timetable
+from diamond.runtime.federation.study import count_bytes
+from diamond.runtime.system.notes import as_warning
+
+MAX_SHARE = 0.05
+
+
+class Uploads(NamedTuple):
+    """The bytes that all sites send in an undisturbed run, before the final model.
+
+    Attributes:
+        training: Those of the steps and the exchanges.
+        parameters: Those with which all evaluations average the replicas.
+        microbatch: What each microbatch of held-out examples adds to all evaluations.
+        rows: The examples in such a microbatch.
+    """
+
+    training: int
+    parameters: int
+    microbatch: int
+    rows: int
+
+
+@dataclass(frozen=True)
+class EvaluationBudget:
+    """Weighs evaluations against training. The fields are those of a `StageStudy`."""
+
+    job: StageJob
+    description: Any
+    timetable: Timetable
+    get_exchanges: Callable[[int], StageExchanges]
+    is_evaluated: Callable[[int], bool]
+
+    def count_uploads(self) -> Uploads:
+        """Returns the uploads of a study that has held-out examples."""
+        session, hosted = self.job.session, self.job.hosted
+        num_steps, num_replicas = session.scheme.train.steps, hosted.num_replicas
+        batch = estimate_packed_shapes(session.step_shapes, session.data.num_classes)
+        shard = count_tree_bytes(batch) // num_replicas
+        training = num_steps * sum(
+            shard if route.topic == BATCH else count_bytes(form.choices[0])
+            for route, forms in self.timetable.step.items()
+            for form in forms
+        )
+        for stage in range(hosted.axis.size if num_replicas > 1 else 0):
+            training += num_replicas * self.get_exchanges(stage).sent_bytes
+        # Before the first step, the replicas are equal, and send no parameters.
+        num_later = sum(map(self.is_evaluated, range(1, num_steps + 1)))
+        posts = self.timetable.evaluation.items()
+        form = next(forms[0] for route, forms in posts if route.topic == HELD_OUT)
+        trained = sum(
+            count_bytes(x[0].choices[0]) for r, x in posts if r.topic == REPLICA
+        )
+        num_crossings = (hosted.axis.size - 1) * (num_later + self.is_evaluated(0))
+        num_microbatches = make_stage_scheme(hosted).train.accumulate
+        return Uploads(
+            training,
+            trained * num_later,
+            count_bytes(form.choices[0]) * num_crossings + shard // num_microbatches,
+            session.step_examples // num_replicas // num_microbatches,
+        )
+
+    def choose_evaluated(self) -> int:
+        """Returns how many of a new study's held-out examples its evaluations read."""
+        config: Any = self.job.session.scheme.data
+        [default] = (x.default for x in fields(config) if x.name == "held_out")
+        total = count_held_out(self.job.session.data)
+        if not total or config.held_out != default:
+            return total
+        sent = self.count_uploads()
+        room = sent.training * MAX_SHARE / (1 - MAX_SHARE) - sent.parameters
+        count = max(int(room // sent.microbatch), 1) * sent.rows
+        # Each text with a name has a metric, which needs an example.
+        return min(max(count, len(self.description["named"])), total)
+
+    def describe(self) -> Iterator[str]:
+        """Yields notes on which examples are evaluated, and any warning of the cost."""
+        [(_, total, _)] = self.description["counts"]
+        if not (count := count_held_out(self.job.session.data)):
+            return
+        if len(self.description.get("files", ())) > 1:
+            yield (
+                "an evaluation reads the held-out examples of the first replica that "
+                "is present, and no more than every replica has"
+            )
+        if count < total:
+            yield (
+                f"to save traffic, this run evaluates {count:,} of {total:,} held-out "
+                "examples; a new run evaluates all if `held_out` is not the default"
+            )
+        sent = self.count_uploads()
+        size = sent.parameters + -(-count // sent.rows) * sent.microbatch
+        if (share := size / (size + sent.training)) > MAX_SHARE:
+            text = f"evaluations send {format_bytes(size)}, or {share:.1%} of all bytes"
+            if sent.parameters:
+                text += f", with {format_bytes(sent.parameters)} of parameters"
+            ways = ["raise or remove `evaluate`"] * bool(
+                self.job.session.scheme.train.evaluate
+            )
+            less = "a smaller `held_out`" if count > sent.rows else "`held_out = 0`"
+            ways.append(f"give a new run {less}")
+            yield as_warning(f"{text}: on a thin link, {', or '.join(ways)}")

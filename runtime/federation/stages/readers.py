@@ -1,0 +1,83 @@
+"""Opens the data at the *readers*, the sites of a pipeline that have any.
+
+Normally, site 0 is the only reader, and feeds all replicas. Under a `quorum`, a replica
+has to train without the others, so the first site of each reads a copy of the same
+data. Under `partition = files`, each of those sites reads other files.
+"""
+
+from typing import Any, NamedTuple
+
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.members import find_outer_replicas
+from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.loading import load_data
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.failures import DataError, wrap_value_errors
+from diamond.runtime.federation.stages import batches
+from diamond.runtime.processes import ALONE
+
+
+class OwnData(NamedTuple):
+    """A reader's data, and the result of `describe_data` for it."""
+
+    data: Dataset
+    description: Any
+
+    def assume_alike(self, hosted: HostedPipeline) -> Any:
+        """Returns the run's description, if all readers have such data."""
+        count = hosted.num_replicas if has_private_files(hosted.scheme) else 1
+        return batches.merge_descriptions([self.description] * count)
+
+
+def list_readers(hosted: HostedPipeline) -> range:
+    """Returns the sites that have data, in the order of their replicas."""
+    scheme = hosted.join_stages()
+    has_own = has_private_files(scheme) or find_outer_replicas(scheme).redundancy
+    return range(0, hosted.num_hosts if has_own else 1, hosted.axis.size)
+
+
+def describe_readers(hosted: HostedPipeline) -> str:
+    """Returns a clause that tells the user which sites need data, and why."""
+    if len(readers := list_readers(hosted)) == 1:
+        return "only site 0 needs the data"
+    sites = f"the sites {', '.join(map(str, readers))} each need"
+    if has_private_files(hosted.scheme):
+        return f"{sites} their replica's files, whose number replaces `{{site}}`"
+    return f"{sites} a copy of the data, since under `quorum` any replica may be absent"
+
+
+def open_own_data(
+    hosted: HostedPipeline,
+    site: int,
+    options: ReadOptions,
+    descriptions: Descriptions | None,
+) -> OwnData:
+    """Returns a reader's data, or raises `DataError`."""
+    scheme = hosted.join_stages()
+    try:
+        if has_private_files(scheme):
+            place = (
+                options.root,
+                site // hosted.axis.size,
+                hosted.num_replicas,
+                options.log,
+            )
+            with wrap_value_errors():
+                data = open_scheme_data(
+                    scheme, *place, rules=options.rules, descriptions=descriptions
+                )
+        else:
+            data, _ = load_data(scheme, options, None, ALONE, descriptions=descriptions)
+    except DataError as error:
+        if len(list_readers(hosted)) == 1:
+            raise
+        raise DataError(f"{error}\n{describe_readers(hosted)}") from error
+    description = batches.describe_data(scheme, data)
+    try:
+        batches.check_description(description)
+    except ValueError as error:
+        raise DataError(f"this site {error}") from None
+    return OwnData(data, description)
