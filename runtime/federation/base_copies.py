@@ -6,6 +6,9 @@ with another copy would thus train another model than is exported. So the coordi
 offers digests of its copy, and each site compares those of what it reads before it
 compiles. *Settings* are all that the base has beside its weights. They are compared by
 their meaning, so that the layout of a JSON file does not matter.
+
+The coordinator of a pipeline may lack files of weights, and offers digests of the rest.
+`coordinator/base_pins.py` then compares the sites with each other.
 """
 
 import hashlib
@@ -21,6 +24,7 @@ from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
 from diamond.runtime.hub.pretrained.pins import pin_or_refuse
+from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.untrusted_json import parse_json
@@ -33,20 +37,38 @@ BaseDigests = dict[str, dict[str, str]]
 
 
 def offer_base(
-    scheme: Scheme, root: Path, run_dir: Path, resumed: Path | None, note: NoteFn
+    scheme: Scheme,
+    root: Path,
+    run_dir: Path,
+    resumed: Path | None,
+    note: NoteFn,
+    *,
+    may_lack: bool = False,
 ) -> BaseDigests | None:
     """Returns the digests of the coordinator's base, if the scheme has one.
 
     It also pins the weights. `pin_or_refuse` explains that, `resumed` and the error.
+    With `may_lack`, the parameters whose files are missing are left out.
     """
     offered = {}
     if scheme.train.pretrained:
-        weights = BaseWeights(scheme, root, note)
+        absent = Shards(scheme, root).list_absent() if may_lack else ()
+        weights = BaseWeights(scheme, root, note, absent)
         pin_or_refuse(weights, run_dir, resumed)
         offered[WEIGHTS] = weights.digests
     if settings := [*_iter_settings(scheme, root, has_data=True)]:
         offered[SETTINGS] = {name: digest for name, _, digest in settings}
     return offered or None
+
+
+def is_same_base(old: BaseDigests | None, new: BaseDigests | None) -> bool:
+    """Returns whether two offers differ only in which weights the coordinator has."""
+    old, new = old or {}, new or {}
+    known = old.get(WEIGHTS, {})
+    return old.get(SETTINGS) == new.get(SETTINGS) and all(
+        known.get(name, digest) == digest
+        for name, digest in new.get(WEIGHTS, {}).items()
+    )
 
 
 @dataclass(frozen=True)
@@ -75,16 +97,31 @@ class BaseCopy:
             if digest != expected.get(name, digest):
                 raise _refuse(f"the {name} in {place} differs")
 
-    def check_weights(self, unread: Collection[str] = ()) -> None:
-        """Compares and pins all parameters but the `unread` ones of other stages."""
+    def check_weights(
+        self,
+        unread: Collection[str] = (),
+        *,
+        may_lack: bool = False,
+        has_trained: bool = False,
+    ) -> dict[str, str] | None:
+        """Compares and pins any pretrained parameters, and returns their digests.
+
+        Args:
+            unread: The parameters to leave out, since only other stages hold them.
+            may_lack: Whether to leave out those whose files are missing, too.
+            has_trained: Whether the pin holds even if this machine has no checkpoint.
+        """
         if not self.scheme.train.pretrained:
-            return
+            return None
+        if may_lack:
+            unread = {*unread, *Shards(self.scheme, self.root).list_absent()}
         weights = BaseWeights(self.scheme, self.root, self.note, unread)
         if difference := weights.find_difference((self.offered or {}).get(WEIGHTS, {})):
             raise _refuse(difference)
         # All machines may have replaced their copies since this one's checkpoint.
-        resumed = self.run.path if self.run.list_saved_steps() else None
+        resumed = self.run.path if has_trained or self.run.list_saved_steps() else None
         pin_or_refuse(weights, self.run.path, resumed)
+        return weights.digests
 
     def check(self) -> None:
         """Compares the whole base."""

@@ -85,9 +85,22 @@ def _is_sketch(value: Any) -> bool:
     return is_pair and all(map(math.isfinite, value))
 
 
+def _are_digests(value: Any) -> bool:
+    """Returns whether a value has a short text for each name, as a pin does."""
+    return type(value) is dict and all(
+        type(x) is str and len(x) <= 64 for x in value.values()
+    )
+
+
 EXPECT_READY = Expected(
     SiteReady.kind,
-    {"saved": _is_saved, "held": _is_saved, "digest": accept_any, "start": _is_sketch},
+    {
+        "saved": _is_saved,
+        "held": _is_saved,
+        "digest": accept_any,
+        "start": _is_sketch,
+        "base": _are_digests,
+    },
 )
 _EXPECT_FAIL = Expected(Fail.kind, {"cause": list(FAILURES).__contains__})
 
@@ -165,6 +178,8 @@ class Expectations:
             raise ValueError(f"sent {shorten(ascii(kind))} out of turn")
         if expected.fields.get("metrics") is _are_norms:  # A site may withhold them.
             header = {"metrics": {}, **header}
+        if expected.fields.get("base") is _are_digests:  # Only stages may have any.
+            header = {"base": {}, **header}
         if header.keys() != {"kind", *expected.fields}:
             raise ValueError(f"sent `{kind}` with other fields than the plan has")
         for name, wanted in expected.fields.items():

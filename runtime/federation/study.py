@@ -195,6 +195,7 @@ class BaseStudy(ABC):
         num_steps: Length of the run.
         step_examples: Number of examples that a site trains on in a step.
         known_tokenizer: At a site, the digest of the coordinator's tokenizer, if any.
+        base_digests: At a stage, the digests of its pretrained parameters, if any.
     """
 
     session: Session
@@ -205,6 +206,7 @@ class BaseStudy(ABC):
     num_steps: int
     step_examples: int
     known_tokenizer: str | None = None
+    base_digests: dict[str, str] | None = None
 
     @property
     def skips_batches(self) -> bool:

@@ -27,6 +27,7 @@ class Guest:
         warnings: The warnings about the site's data, which go out with each answer.
         offer: The site's latest public keys for the masks of the rounds.
         is_dismissed: Whether the site has been told that it may leave.
+        base: The digests of the pretrained parameters that a stage has reported.
     """
 
     connection: int
@@ -38,3 +39,4 @@ class Guest:
     warnings: list[str] = field(default_factory=list)
     offer: list[str] = field(default_factory=list)
     is_dismissed: bool = False
+    base: dict[str, str] = field(default_factory=dict)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from diamond.runtime.data.python.user_arrays import read_forms
+from diamond.runtime.federation.base_copies import is_same_base
 from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.tables.scans import to_scan
 
@@ -103,7 +104,8 @@ def covers_offer(old: Offer, new: Offer) -> bool:
     """Returns whether a site that has agreed to `old` may follow `new` unasked."""
     return (
         (old.text == new.text or lowers_rate(old.text, new.text))
-        and (old.hosts, old.base, old.model) == (new.hosts, new.base, new.model)
+        and (old.hosts, old.model) == (new.hosts, new.model)
+        and is_same_base(old.base, new.base)
         # A site would have to send a tokenizer that the coordinator no longer has.
         and old.tokenizer in (None, new.tokenizer)
         # Under an older format, `privacy` may protect rows and not persons.
