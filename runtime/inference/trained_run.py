@@ -46,7 +46,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
     split_checkpoint,
 )
-from diamond.runtime.storage.sites import list_archived_at_sites
+from diamond.runtime.storage.sites import explain_no_checkpoint, list_archived_at_sites
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories
 from diamond.runtime.tasks.user_code.user_parts import UserParts
@@ -138,6 +138,7 @@ def read_run(
         folder = run_dir.parent if run_dir.name.startswith("trial-") else run_dir
         kept = sorted(str(path.parent) for path in folder.glob("trial-*/checkpoints"))
         hint = f": its sweep keeps that of {' and '.join(kept)}" if kept else ""
+        hint += explain_no_checkpoint(run_dir)
         raise SetupError(f"{run_dir} contains no complete checkpoint{hint}")
     meta = reader.metadata(step)
     if STAGE in meta:

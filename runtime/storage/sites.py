@@ -67,6 +67,22 @@ def lacks_model(run_dir: Path) -> bool:
     return bool(record.get("result")) and not record.get("has_model")
 
 
+def explain_no_checkpoint(run_dir: Path) -> str:
+    """Returns the end of an error that says when a coordinator gets a model, or ""."""
+    if lacks_model(run_dir):
+        return (
+            ": training has ended, but the model is still at the sites; wait for "
+            "`diamondc serve` to collect it, or serve again if that has stopped"
+        )
+    if peek_at_record(run_dir):
+        return (
+            " yet: the sites keep the checkpoints, and send the model when training "
+            "ends; stages of a pipeline also send a copy after they have saved, and "
+            "`diamondc status` shows when it is here"
+        )
+    return ""
+
+
 def label_sites(run_dir: Path, *sites: int) -> str:
     """Lists sites for a message by number and name, as in "0, 1 (Oslo)"."""
     names = read_site_names(run_dir)

@@ -176,3 +176,14 @@ def test_a_copy_at_the_coordinator_is_not_the_model(call, folder):
     (run,) = read(call, folder)
     assert (run["state"], run["copy"], run["lacks_model"]) == ("stopped", 40, True)
     assert "serve again to collect it" in call("status", folder)[1]
+
+
+@pytest.mark.parametrize(
+    ("result", "advice"), [(None, "a copy after"), ({"steps": 4}, "serve again")]
+)
+def test_a_coordinator_says_when_it_can_export(call, tmp_path, result, advice):
+    with open_run(tmp_path, "tiny"):
+        (tmp_path / "sites").mkdir()
+        Record(result=result).write(tmp_path)
+    code, _, error = call("export", tmp_path, "--to", tmp_path / "w.safetensors")
+    assert code == 2 and advice in error

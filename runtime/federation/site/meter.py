@@ -100,6 +100,10 @@ class MeteredLink:
         """Has `receive` fail again if the coordinator falls silent."""
         self._connection.end_hold()
 
+    def measure_rate(self) -> float | None:
+        """Returns the bits a second of the download while it is busy, if known."""
+        return self._connection.measure_rate()
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return self._connection.has_message()
