@@ -152,7 +152,11 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     Need.CLIPPED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.SPIKED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.REDUNDANCY: {
-        "stages served_stages": Cell("not yet", "every replica is needed", "remove it")
+        "stages": Cell(
+            "not yet",
+            "all replicas write each checkpoint",
+            "remove it, or use `diamondc serve`",
+        )
     },
     # The batches of site 0, the evaluations and the final model pass by such a mean.
     Need.ROBUST: {
@@ -269,7 +273,6 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         "reference serve served_stages": ABSENT,
     },
     Option.MIN_SITES: {
-        "served_stages": Cell("never", "a pipeline needs all its stages", "omit it"),
         "mesh reference actors server stages": ABSENT,
     },
     Option.PROCESSES: {

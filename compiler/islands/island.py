@@ -21,7 +21,10 @@ import numpy as np
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.collectives import Array, Contribution, loop_back
-from diamond.compiler.islands.mixer_state import advance_round_counters, fold_residuals
+from diamond.compiler.islands.mixer_state import (
+    advance_round_counters,
+    fold_axis_residuals,
+)
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, StartedCall
 from diamond.compiler.islands.step_halves import StepHalves
 from diamond.compiler.passes.trace_task import plan_scheme
@@ -379,12 +382,10 @@ class Island:
     ) -> StateArrays:
         """Gives the outermost axis' mixers the state shapes that `new_group` needs."""
         shapes = self._get_group_step(new_group).mixer_shapes
-        mixers = {
-            key: fold_residuals(state, shapes[key], chunk_index, group_size)
-            for key, state in arrays.mixers.items()
-            if key.startswith(f"{self._axis.name}.")
-        }
-        return arrays._replace(mixers={**arrays.mixers, **mixers})
+        mixers = fold_axis_residuals(
+            arrays.mixers, shapes, self._axis.name, chunk_index, group_size
+        )
+        return arrays._replace(mixers=mixers)
 
 
 def _communicate_midstep(

@@ -27,6 +27,17 @@ def advance_round_counters(state: State, num_skipped: int) -> State:
     )
 
 
+def fold_axis_residuals(
+    mixers: State, new_shapes: State, axis: str, chunk_index: int, group_size: int
+) -> State:
+    """Applies `fold_residuals` to a state's mixers that average over `axis`."""
+    return mixers | {
+        key: fold_residuals(state, new_shapes[key], chunk_index, group_size)
+        for key, state in mixers.items()
+        if key.startswith(f"{axis}.")
+    }
+
+
 def fold_residuals(
     state: State, new_shapes: State, chunk_index: int, group_size: int
 ) -> State:

@@ -1,6 +1,7 @@
 """A served run in one process: the coordinator here, and each site in a thread."""
 
 import contextlib
+import math
 import threading
 from concurrent.futures import Future
 from functools import partial
@@ -13,6 +14,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.cli.commands.join import _load_served_scheme
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.federation import model_store
+from diamond.runtime.federation.coordinator import checkpoint_timer
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
 from diamond.runtime.federation.network.authority import Authority
@@ -113,6 +115,9 @@ class Consortium:
             for name in ("all", f"site{site}"):
                 write_table(folder / name / f"site{site}.csv", site)
         monkeypatch.setattr(join, "REDIAL_SECONDS", 0.05)
+        # Which steps are saved must not depend on how fast the test runs.
+        if "checkpoint =" in text:
+            monkeypatch.setattr(checkpoint_timer, "SAVE_SECONDS", math.inf)
         receive = Reception.receive
         monkeypatch.setattr(
             Reception, "receive", lambda *x: self._raise_failures() or receive(*x)

@@ -94,9 +94,10 @@ class StageEstimate(NamedTuple):
             # The gradients' sums are kept until the other replicas have answered. So is
             # the old state under a delayed exchange, since the next steps go on from
             # it. With a delay, the copy therefore also lies beside those steps' passes.
+            # A quorum keeps the old state too, to repeat an exchange after a loss.
             if exchange.delay:
                 beside = largest
-            elif exchange.subject == "gradients":
+            elif exchange.subject == "gradients" or outer.has_quorum:
                 beside = self.temporaries["update"]
             else:
                 continue

@@ -1,6 +1,6 @@
 """The compiled functions of one stage, which its host calls in this order in a step:
 
-    begin_step      places the batch, and cuts it into microbatches
+    split_batch     places the batch, and cuts it into microbatches
     forward         for each microbatch, when the previous stage's message is there
     backward        for each microbatch, when the next stage's answer is there
     reduce          averages the gradient over the replicas, and measures its norm
@@ -8,7 +8,8 @@
                     exchange of parameters
 
 As for any island, collectives over the outermost axis go through the host. That axis
-holds the replicas of this same stage.
+holds the replicas of this same stage. `groups.py` makes these calls if some are
+missing.
 """
 
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ import numpy as np
 
 from diamond.compiler.compat import compile_on_call, get_compiler_options
 from diamond.compiler.islands.collectives import Contribution, loop_back
-from diamond.compiler.islands.island import Island
+from diamond.compiler.islands.island import Group, Island
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr, StartedCall
 from diamond.compiler.islands.stages.cut import StagePart
 from diamond.compiler.islands.stages.passes import StagePasses, Sums
@@ -42,9 +43,17 @@ from diamond.compiler.step.member_step import (
     select_exchanges,
 )
 from diamond.compiler.step.state import State, StateArrays
-from diamond.compiler.step.task import KEEPS_PART, Batch, BatchShapes, Params, Task
+from diamond.compiler.step.task import (
+    KEEPS_PART,
+    Batch,
+    BatchShapes,
+    Params,
+    Task,
+    resize_batch,
+)
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.members import resize_members
 
 
 class StagePlan(NamedTuple):
@@ -131,21 +140,36 @@ class StageProgram:
         backward = jax.jit(passes.backward, donate_argnums=0)
         self.backward = compile_on_call(backward, context.mesh)
         self._split: dict[Any, SplitJaxpr] = {}
+        self._arguments = hosted, task, batch_shapes, devices
+        self._smaller: dict[Any, StageProgram] = {}
 
-    def begin_step(
-        self, state: State, batch: Any, rank: int, communicate: CommunicateFn
-    ) -> tuple[State, Batch]:
-        """Returns the state with which the step begins, and its microbatches.
+    def resize(self, group: Group) -> "StageProgram":
+        """Returns the program of this stage if only the replicas of `group` train."""
+        hosted, task, shapes, devices = self._arguments
+        if group == self.island.full_group:
+            return self
+        # Groups of equal size share a program, unless their data weights the mean.
+        examples = tuple(
+            x for rank, x in enumerate(task.site_examples) if rank in group
+        )
+        if (key := (len(group), examples)) not in self._smaller:
+            shapes = resize_batch(shapes, hosted.num_replicas, len(group))
+            scheme = resize_members(hosted.scheme, len(group))
+            hosted = hosted._replace(scheme=scheme, axes=scheme.mesh[:2])
+            task = task._replace(site_examples=examples)
+            self._smaller[key] = StageProgram(hosted, task, shapes, self.part, devices)
+        return self._smaller[key]
+
+    def split_batch(self, batch: Any, rank: int, communicate: CommunicateFn) -> Batch:
+        """Returns a step's microbatches.
 
         Args:
-            state: The stage's state. Its buffers may be donated.
             batch: The replica's shard of the global batch, on the host.
             rank: The index of the replica.
             communicate: Performs any collectives with the other replicas.
         """
         arrays = dict(self.island.program.shard(batch))
-        state = self.island.start_exchanges(state, int(state.step))
-        return state, self._split_batch(arrays, rank, communicate)
+        return self._split_batch(arrays, rank, communicate)
 
     def reduce(
         self,
@@ -180,25 +204,32 @@ class StageProgram:
         """Begins to apply the gradients. Its outputs are those of `make_update`.
 
         `square` is the sum of all stages' squared norms. The call donates the state,
-        unless the step sends a delayed exchange to the other replicas.
+        unless it sends an exchange that is delayed, or that a `quorum` may repeat.
         """
         context, frozen = self._context, self._context.frozen
         due = find_due_exchanges(context.plan, int(state.step)) if due is None else due
         arrays, base = frozen.split_state(state.arrays)
         args = arrays, base, gradients, square
         function = make_update(context, self._clip, due)
-        # A stage never repeats a step, since a loss sends all back to a checkpoint. But
-        # it needs the old state to go on while a delayed exchange is on its way.
+        # A stage needs the old state to go on while a delayed exchange is on its way.
         delayed = {x.name for x in context.plan.exchanges if x.delay}
-        in_place = not any(name in delayed for name, _ in due)
-        split = self._get_split(due, function, args, donates=True, in_place=in_place)
+        is_delayed, axis = any(x in delayed for x, _ in due), context.plan.axes[0]
+        split = self._get_split(
+            due,
+            function,
+            args,
+            # That also holds if the last replica repeats such an exchange by itself.
+            donates=not (is_delayed and axis.has_quorum and axis.size == 1),
+            in_place=not (is_delayed or axis.has_quorum),
+        )
         call = split.start(args, rank)
         return call.map(lambda new, norms: (frozen.join_state(new, base), norms))
 
     def warm_up(self, state: State, batch: Any) -> None:
         """Compiles all that training needs, by running it alone. Donates `state`."""
         communicate = partial(loop_back, len(self.island.full_group))
-        state, batches = self.begin_step(state, batch, 0, communicate)
+        state = self.island.start_exchanges(state, int(state.step))
+        batches = self.split_batch(batch, 0, communicate)
         where = (state.params, state.variables), batches, np.int32(0)
         shapes = jax.eval_shape(self.passes.make_messages, batches)
         sent, answer = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), shapes)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.redundancy import Quorum
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 
 
@@ -54,6 +55,12 @@ class HostedPipeline(NamedTuple):
         """Whether each stage needs the norm of all stages' gradients for its update."""
         train = self.scheme.train
         return train.clip is not None or train.skip_spikes is not None
+
+    @property
+    def quorum(self) -> Quorum | None:
+        """The setting that lets the other replicas go on without a lost one, if any."""
+        terms = (block.redundancy for block in self.scheme.replicas)
+        return next((term for term in terms if isinstance(term, Quorum)), None)
 
     def label(self, host: int) -> str:
         """Returns a host's place in words, such as `stage 0 of replica 1`."""

@@ -148,7 +148,7 @@ class RoundCoordinator:
         """Continues without a lost member, or rolls back if too few remain."""
         self._blocked.discard(member)
         self._spares.discard(member)
-        # A pipeline's last checkpoint and evaluation need all hosts, like any other.
+        # A pipeline's last checkpoint and evaluation are repeated after any loss.
         if self._finishers and not self._config.is_paced:
             # Sites all finish at once, so only the loss of the last one matters.
             others = self._finishers.keys() - {member}
@@ -165,7 +165,7 @@ class RoundCoordinator:
         for removed in (member, *stranded):
             self._ledger.revoke(self._roster.pop(removed))
         self._deferred = [m for m in self._deferred if m in self._roster]
-        if len(self._roster) < self._config.min_members:
+        if len(self._roster) < self._config.min_members or self._finishers:
             return self._reset()
         remaining = [m for m in self._group if m in self._roster]
         return [] if remaining == self._group else self._shrink_group(remaining, now)

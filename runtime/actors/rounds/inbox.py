@@ -55,6 +55,7 @@ class Inbox:
         message = self._unread.pop(fits.index(True))
         if isinstance(message, protocol.Instruct):
             self.instruction = message.instruction
+        if isinstance(message, protocol.Train):
             self.generation = message.generation or 0
         return message
 

@@ -57,7 +57,7 @@ class RoundConfig:
         num_witnesses: Members that must vouch for a state; see `witnesses`.
         num_stages: Number of hosts in each replica's team.
         axes: The names of the axes of replicas and of stages, for the log of posts.
-        is_paced: Whether a `Pacer` leads the teams, so that any loss sends all back.
+        is_paced: Whether a `Pacer` leads the teams. None of them is then ever late.
         shows_start: Whether paced teams evaluate the model before the first step.
     """
 
@@ -112,7 +112,8 @@ class Instruction:
 
     Attributes:
         attempt: Counter that increases with every round and every change of group. It
-            lets the coordinator detect outdated contributions.
+            lets the coordinator detect outdated contributions. A pacer only
+            numbers its groups with it.
         group: Ranks expected to exchange, ascending and including `rank`.
         rank: The recipient's index along the outermost mesh axis.
         clock: Optimizer steps taken so far, which determine the collectives due.
@@ -131,7 +132,7 @@ class Instruction:
         best_step: A checkpoint that the save must not rotate out.
         left_out: Batches skipped after rollbacks, to be saved with the state.
         catches_up: Whether to restore the state that a site has derived from the means
-            that it missed.
+            that it missed, or that a stage has been given; see `pacer.py`.
     """
 
     attempt: int = 0

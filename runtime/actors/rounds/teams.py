@@ -6,8 +6,7 @@ is. Its other hosts then roll back, and form a new team with the lost one's succ
 
 A team has contributed, or is done, once all its hosts are. Their messages are joined
 into one, and the reply is divided among them. So a round commits in all stages of a
-team, or in none. Under a `Pacer`, each stage instead exchanges as soon as it can, and
-the same holds because any loss sends all teams back to a checkpoint.
+team, or in none. Under a `Pacer`, each stage instead exchanges as soon as it can.
 """
 
 import itertools
@@ -70,6 +69,7 @@ class Teams:
         self._teams: dict[int, _Team] = {}  # by number
         self._team_of: dict[int, _Team] = {}  # by member
         self._generation = 0
+        self._is_stopping = False
         # This is where each later stage's arrays begin, by the kind of the reply.
         self._cuts: dict[str, list[int]] = defaultdict(lambda: [0] * (self._size - 1))
 
@@ -85,10 +85,16 @@ class Teams:
 
     def tick(self, now: float) -> Replies:
         """Proceeds without the missing teams if the deadline has passed."""
-        return self._divide(self._rounds.tick(now))
+        replies = self._divide(self._rounds.tick(now))
+        # A stop, which a tick always follows, does not wait for a newcomer's download.
+        while self._is_stopping and self._pacer and self._pacer.list_newcomers():
+            first = self._teams[self._pacer.list_newcomers()[0]].members[0]
+            replies += [(first, protocol.Rollback()), *self._break_up(first, now)]
+        return replies
 
     def stop(self) -> None:
         """Saves and ends the run after the current round, which a pacer cuts short."""
+        self._is_stopping = True
         self._rounds.stop()
         if self._pacer:
             self._pacer.cut_round()
@@ -105,7 +111,8 @@ class Teams:
         if isinstance(message, protocol.Post):
             return self._relay(message)
         if self._pacer and isinstance(message, protocol.Contribute):
-            return self._pacer.exchange(member, self._roster[member], message)
+            stage = team.members.index(member)
+            return self._pacer.exchange(team.number, stage, member, message)
         if message.kind in _REPLY_KINDS:
             team.parts[member].append(message)
             if not all(team.parts[other] for other in team.members):
@@ -166,7 +173,12 @@ class Teams:
             return []
         self._forget(team)
         others = [other for other in team.members if other != member]
+        if self._pacer:
+            self._pacer.remove(team.number)
         replies = self._divide(self._rounds.remove_member(team.number, now))
+        if self._pacer:  # Any teams that train on may have been waiting for this one.
+            replies += self._divide(self._pacer.advance(self._rounds, now))
+            replies += self._pacer.regroup()
         if team.generation is None:  # They have not begun, and so are still ready.
             self._ready.update(others)
             return replies
@@ -191,7 +203,7 @@ class Teams:
     def _divide(self, replies: Replies) -> Replies:
         """Turns the replies to teams into replies to their hosts."""
         if self._pacer:
-            self._pacer.note_replies(replies)
+            replies = self._pacer.revise(replies)
         divided: Replies = []
         reply: Any
         for number, reply in replies:

@@ -1,7 +1,8 @@
 """Evaluates the held-out examples, by passing them forward through the stages.
 
 All stages read the same examples, and cut them into the microbatches of a training
-step. If there are several replicas, the first evaluates their mean.
+step. If there are several replicas, the first evaluates their mean. Under a `quorum`,
+any of them may be missing, so the one that is told to evaluates its own parameters.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,10 @@ def evaluate_stage(host: StageDuties, state: State) -> Iterator[Measured]:
     """Does one host's share of an evaluation. One host yields the metrics."""
     data, task, step = host.job.session.data, host.job.session.task, int(state.step)
     examples = {name: np.asarray(rows) for name, rows in host.read_held_out().items()}
-    is_reporter = host.mailbox.host == len(host.job.parts) - 1
+    is_in_charge = host.mailbox.host < len(host.job.parts) or bool(
+        host.job.hosted.quorum
+    )
+    is_reporter = is_in_charge and host.program.part.is_last
     if not len(next(iter(examples.values()))):
         yield from [Measured(step, {})] * is_reporter
     elif (params := _average_replicas(host, state)) is not None:
@@ -55,6 +59,8 @@ def _average_replicas(host: StageDuties, state: State) -> Params | None:
         mailbox.host % len(job.parts), job.hosted.num_hosts, len(job.parts)
     )
     params = executables.consolidate(state._replace(variables=None))
+    if job.hosted.quorum:
+        return params
     # Before the first step, all replicas are equal, so none has to send its parameters.
     if not (others and plan.axes[0].is_loose and int(state.step) > 0):
         return params if mailbox.host == first else None
@@ -83,7 +89,7 @@ def _measure(host: StageDuties, model: Any, examples: Any) -> dict[str, Any]:
         }
         batch = put_batch(rows, shapes, executables.eval_shardings)
         if part.is_first and index >= window:
-            mailbox.take(last, RECEIPT)
+            mailbox.take(mailbox.host + last, RECEIPT)
         inputs = (
             [] if part.is_first else mailbox.take(mailbox.host - 1, HELD_OUT).arrays
         )
@@ -93,7 +99,7 @@ def _measure(host: StageDuties, model: Any, examples: Any) -> dict[str, Any]:
             continue
         results.append(jax.tree.map(np.asarray, result))
         if index + window < len(starts):
-            mailbox.post([0], RECEIPT)
+            mailbox.post([mailbox.host - last], RECEIPT)
     metrics: dict[str, Any] = jax.tree.map(
         lambda *values: np.concatenate(values)[:num_examples], *(results or [{}])
     )

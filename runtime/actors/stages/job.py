@@ -80,9 +80,10 @@ class StageJob(Job):
         return is_pretrained and self.session.scheme.train.evaluate is not None
 
     def make_round_config(self, min_members: int) -> RoundConfig:
-        """Returns the settings of a pipeline, which needs all its hosts."""
+        """Returns the settings of a pipeline. Only a quorum lets it lose hosts."""
         count, size = self.hosted.num_replicas, self.hosted.axis.size
-        config = RoundConfig(count, min_members=count, num_stages=size, is_paced=True)
+        least = -(-min_members // size) if self.hosted.quorum else count
+        config = RoundConfig(count, min_members=least, num_stages=size, is_paced=True)
         axes = tuple(axis.name for axis in self.hosted.axes)
         return replace(config, axes=axes, shows_start=self.shows_start)
 

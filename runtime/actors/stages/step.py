@@ -13,9 +13,12 @@ Beside activations and their gradients, a step sends two things:
   the first of them. The others send it their gradients, and get the new value back.
 """
 
+import contextlib
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -23,16 +26,16 @@ import numpy as np
 
 from diamond.compiler.islands.island import PendingStep, StartedUpdate
 from diamond.compiler.islands.provisional import ProvisionalStates
-from diamond.compiler.islands.split_jaxpr import StartedCall
 from diamond.compiler.islands.stages.cut import find_holders
+from diamond.compiler.islands.stages.groups import GroupCalls
 from diamond.compiler.islands.stages.passes import Sums
-from diamond.compiler.islands.stages.program import finish_call
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Metrics
 from diamond.runtime.actors.job import read_loss
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.rounds import protocol as rounds
-from diamond.runtime.actors.rounds.inbox import Inbox
+from diamond.runtime.actors.rounds.inbox import GroupChangedError, Inbox
+from diamond.runtime.actors.rounds.state_transfer import reset_drift_correction
 from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.actors.transports.threads import MemberThread
@@ -41,12 +44,15 @@ from diamond.runtime.training.profiler import Profiler
 
 ACTIVATIONS, GRADIENTS, NORM = "activations", "gradients", "norm"
 SHARED_GRADIENT, SHARED_PARAMETER = "shared gradient", "shared parameter"
+_ANSWERS = rounds.Results.kind, rounds.Regroup.kind
+T = TypeVar("T")
 
 
 class _ExchangeInFlight:
     """The collectives of a delayed exchange, which go on while later steps compute.
 
     They run in a thread that takes turns with the caller, whenever results have come.
+    There, `finish` gets an inbox of its own, and returns the outputs of the update.
 
     Attributes:
         step: The step that has sent the exchange.
@@ -54,24 +60,29 @@ class _ExchangeInFlight:
     """
 
     def __init__(
-        self, call: StartedCall, inbox: Inbox, step: int, last_free_step: int
+        self,
+        finish: Callable[[Inbox], Any],
+        inbox: Inbox,
+        step: int,
+        last_free_step: int,
     ) -> None:
         self.step, self.last_free_step = step, last_free_step
-        self._call, self._inbox, self._result = call, inbox, Future[StateArrays]()
+        self._finish, self._inbox, self._result = finish, inbox, Future[StateArrays]()
         self._thread = MemberThread(self._run)
-        inbox.handlers[rounds.Results.kind] = self._resume
+        inbox.handlers |= dict.fromkeys(_ANSWERS, self._resume)
         self._resume(None)
 
     def finish(self) -> StateArrays:
         """Waits for the last results, and returns the arrays after the sending step."""
         while not self._result.done():
             self._inbox.wait()
-        del self._inbox.handlers[rounds.Results.kind]
+        self.cancel()
         return self._result.result()
 
     def cancel(self) -> None:
         """Ends the thread, if it still waits."""
-        self._inbox.handlers.pop(rounds.Results.kind, None)
+        for kind in _ANSWERS:
+            self._inbox.handlers.pop(kind, None)
         self._thread.disconnect()
 
     def _resume(self, results: Message | None) -> None:
@@ -82,7 +93,7 @@ class _ExchangeInFlight:
         own = Inbox(link, lambda: False)
         own.instruction = self._inbox.instruction
         try:
-            self._result.set_result(self._call.finish(own.communicate)[0])
+            self._result.set_result(self._finish(own)[0])
         except Exception as error:
             self._result.set_exception(error)
 
@@ -114,13 +125,46 @@ class StageStepper:
     def restore(self, instruction: rounds.Instruction) -> None:
         """Loads the stage's state."""
         self.state = self.duties.restore(instruction)
+        if instruction.newcomers:
+            axis = self._program.island.context.plan.axes[0].name
+            self.state = reset_drift_correction(self.state, axis)
 
     def train(self, instruction: rounds.Instruction, profiler: Profiler) -> None:
         """Takes the first step of an instruction, and reports it."""
+        if instruction.catches_up:
+            self._mailbox.inbox.link.send(rounds.Done([]))
+            return
+        for step in range(int(self.state.step), instruction.step):
+            self._sit_out(step)
         with profiler.record_step(self.state):
             report = self._take_step(self.duties.read_batch(instruction))
         self._mailbox.inbox.link.send(report)
         profiler.finish_if_due(self.state)
+
+    def _sit_out(self, step: int) -> None:
+        """Takes a step without a gradient, as the others took it during a download.
+
+        It sends nothing, but moves the schedules on and applies any delayed mean.
+        """
+        program, inbox = self._program, self._mailbox.inbox
+        calls = self._bind(step, inbox)
+        state = program.island.start_exchanges(self.state, step)
+        state, zeros, square = calls.reduce(
+            state, program.make_sums(), inbox.communicate
+        )
+        call = calls.start_update(state, zeros, np.asarray(square))
+        self._end_step(call.finish(None)[0], shares=False)
+        # Too many steps in flight would deadlock XLA on CPUs.
+        jax.block_until_ready(self.state.params)
+
+    def _bind(self, step: int, inbox: Inbox) -> GroupCalls:
+        return GroupCalls(self._program, step, inbox.instruction.group, self._replica)
+
+    def _repeat(self, step: int, inbox: Inbox, call: Callable[[GroupCalls], T]) -> T:
+        """Makes a call that may communicate, again whenever its group has changed."""
+        while True:
+            with contextlib.suppress(GroupChangedError):
+                return call(self._bind(step, inbox))
 
     def _take_step(self, batch: Batch) -> rounds.Done:
         """Trains on the replica's shard of a batch, and returns the stage's report.
@@ -128,9 +172,11 @@ class StageStepper:
         Raises:
             NonFiniteError: At the last stage, if the loss is NaN or infinite.
         """
-        program, communicate = self._program, self._mailbox.inbox.communicate
-        step, rank = int(self.state.step), self._replica
-        self.state, batches = program.begin_step(self.state, batch, rank, communicate)
+        program, inbox, step = self._program, self._mailbox.inbox, int(self.state.step)
+        self.state = program.island.start_exchanges(self.state, step)
+        batches = self._repeat(
+            step, inbox, lambda calls: calls.split_batch(batch, inbox.communicate)
+        )
         sums = self._run_passes(batches)
         losses = []
         if program.part.is_last:
@@ -139,10 +185,14 @@ class StageStepper:
         self._gather_shared_gradients(sums.gradients)
         if self._exchange is not None and step >= self._exchange.last_free_step:
             self.settle()
-        self.state, gradients, square = program.reduce(
-            self.state, sums, rank, communicate
+        reduce = partial(
+            GroupCalls.reduce,
+            state=self.state,
+            sums=sums,
+            communicate=inbox.communicate,
         )
-        del sums
+        self.state, gradients, square = self._repeat(step, inbox, reduce)
+        del sums, reduce
         norms = self._update(gradients, self._sum_over_stages(square))
         metrics = rounds.read_norms([{SQUARED_NORM: square} | norms])
         return rounds.Done(losses, metrics=metrics)
@@ -251,26 +301,41 @@ class StageStepper:
         A delayed exchange is left in flight.
         """
         state, rank, step = self.state, self._replica, int(self.state.step)
-        call = self._program.start_update(state, gradients, square, rank)
+        calls = self._bind(step, self._mailbox.inbox)
+        call = calls.start_update(state, gradients, square)
+
+        def finish(inbox: Inbox) -> Any:
+            def redo(calls: GroupCalls) -> Any:
+                again = calls.start_update(state, gradients, square)
+                return again.finish(inbox.communicate)
+
+            with contextlib.suppress(GroupChangedError):
+                return call.finish(inbox.communicate)
+            return self._repeat(step, inbox, redo)
+
         states, provisional, num_free = self._provisional, None, 0
-        if call.num_batches and states.is_delayed(step):
+        if call.num_batches and not calls.is_alone and states.is_delayed(step):
             pending = PendingStep(state, {}, rank, None, StartedUpdate((), {}, call))
             provisional = states.make(pending)
             num_free = states.count_free_steps(step, self._train.steps)
         if provisional is not None and num_free:
             self._exchange = _ExchangeInFlight(
-                call, self._mailbox.inbox, step, step + num_free
+                finish, self._mailbox.inbox, step, step + num_free
             )
             self.state = states.detach(
                 self._share_parameters(provisional), state.average
             )
             return dict(call.outputs[1])
-        arrays: StateArrays
-        arrays, norms = finish_call(call, self._mailbox.inbox.communicate)
-        state = State(np.asarray(step + 1, np.int32), *arrays, state.average)
-        state = self._share_parameters(state)
+        arrays, norms = finish(self._mailbox.inbox)
+        self._end_step(arrays, shares=True)
+        return dict(norms)
+
+    def _end_step(self, arrays: StateArrays, *, shares: bool) -> None:
+        """Makes the next state of an update's arrays, and maybe `shares` parameters."""
+        step = int(self.state.step) + 1
+        state = State(np.asarray(step, np.int32), *arrays, self.state.average)
+        state = self._share_parameters(state) if shares else state
         if (averager := self._program.island.program.executables.average) is not None:
-            average = averager.update(state.average, state.params, step + 1)
+            average = averager.update(state.average, state.params, step)
             state = state._replace(average=average)
         self.state = state
-        return dict(norms)

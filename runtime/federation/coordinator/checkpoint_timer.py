@@ -1,7 +1,7 @@
-"""Decides when the sites save, if the scheme sets no interval for checkpoints.
+"""Decides when the sites save, beside the checkpoints that the scheme names.
 
 Machines on the open internet are lost too often for a run to go without checkpoints, so
-a served run then saves by the clock.
+a served run always saves by the clock too. A long `checkpoint` thus risks nothing.
 """
 
 import math
@@ -24,7 +24,6 @@ class CheckpointTimer:
     """
 
     def __init__(self, scheme: Scheme, now: float) -> None:
-        self._has_interval = scheme.train.checkpoint is not None
         self._max_unsaved = choose_served_checkpoint(scheme) or math.inf
         self.restart(0, now)
 
@@ -34,13 +33,17 @@ class CheckpointTimer:
         self._due_step: int | None = None
         self._saved_step, self._due_at = step, now + SAVE_SECONDS
 
-    def is_due(self, step: int, now: float) -> bool:
-        """Returns whether the sites save at `step`, and if so counts from there."""
+    def is_due(self, step: int, now: float, *, is_named: bool = False) -> bool:
+        """Returns whether the sites save at `step`, and if so counts from there.
+
+        `is_named` says that they save at this step anyway.
+        """
         # The time is checked only once for each step, so that all sites save or none
         # does, even if a slow pipeline gets to that step after others have passed it.
-        if step > self._step and not self._has_interval:
+        if step > self._step:
             self._step = step
-            if now > self._due_at or step - self._saved_step >= self._max_unsaved:
+            is_overdue = step - self._saved_step >= self._max_unsaved
+            if is_named or is_overdue or now > self._due_at:
                 self.restart(step, now)
                 self._due_step = step
         return step == self._due_step

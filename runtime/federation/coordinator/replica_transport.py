@@ -9,8 +9,10 @@ import itertools
 import math
 from collections import deque
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from diamond.runtime.actors.messages import Array, Message
+from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.federation import protocol
@@ -64,6 +66,36 @@ class ReplicaTransport(SiteTransport[Study, Replica]):
         self._evaluations = OpenEvaluations(study, min_sites)
         if min_sites < study.num_sites:
             _trace_loss_of_one(study)
+
+    def find_start(self) -> tuple[int, int]:
+        """Chooses the newest recorded checkpoint that enough ready sites have.
+
+        One site is enough, or several under a robust mean. If there is no such
+        checkpoint, it is the newest recorded one, and the run waits for its holders.
+        """
+        held = self._list_held(self._config.num_witnesses)
+        step = (held or self._record.saved or [[0]])[-1][0]
+        return step, step
+
+    def _list_held(self, enough: int | None = None) -> list[list[Any]]:
+        """Returns the recorded checkpoints that `enough` sites have, or all of them."""
+        held = [site.guest.saved or [] for site in self._members.values()]
+        saved, count = self._record.saved, enough or len(held)
+        return [entry for entry in saved if sum(entry in x for x in held) >= count]
+
+    def _note_saved(self, site: Replica) -> bool:
+        """Records a site's checkpoint, and returns whether to log it as an event.
+
+        All sites save the same step, and only the first report counts.
+        """
+        given, history = site.instruction, site.history
+        # The site has started from this checkpoint, so the record has it.
+        if given.restores:
+            return True
+        is_new = all(x < given.step or h != history for x, h in self._record.saved)
+        if is_new := is_new and history == self._history:
+            self._record_checkpoint(given.step, history, given.best_step)
+        return is_new
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
         """Returns the members that can restore `step`, and begins a new history."""
@@ -241,8 +273,8 @@ class ReplicaTransport(SiteTransport[Study, Replica]):
                 replies, passed_on = self._relay.add(member, message)
                 for recipient, reply in replies:
                     self._reception.send(self._members[recipient].guest, reply)
-            case protocol.Leave():
-                self.leaver = guest.site
+            case Saved():
+                passed_on = message if self._note_saved(site) else None
             case protocol.MetricSums():
                 site.evaluates_at = None
                 if not self._evaluations.add(guest.site, message):

@@ -373,13 +373,9 @@ def _train(
                     reception.save_record()
                     label = reception.label(change["site"])
                     progress.note(CHANGE.format_map(change | {"site": label}))
-            absent = transport.list_absent() if event == "gone" else []
-            if study.num_sites - len(absent) < min_sites:
+            if event == "gone" and (shortage := transport.describe_shortage()):
                 progress.stop()
-                progress.note(
-                    f"training needs {min_sites} sites, and waits for site "
-                    + reception.label(*absent)
-                )
+                progress.note(shortage)
 
         start.log_changes(journal.metrics_log)
         log_event("started", sites=study.num_sites, least=min_sites)

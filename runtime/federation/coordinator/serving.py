@@ -10,12 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Generic
 
-from diamond.dsl.needs import Option
-from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import is_masked
-from diamond.runtime.actors.check import find_invalid_size
+from diamond.runtime.actors.check import find_group_problem, find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
@@ -200,10 +198,22 @@ class StageServing(Serving[StageStudy]):
         return f"{note}; {describe_readers(self.hosted)}" if count > 1 else None
 
     def choose_min_sites(self, wanted: int | None) -> int:
-        """Returns the number of all sites, since no step can do without a stage."""
-        if (wanted or self.num_sites) < self.num_sites:
-            check_option_support([Option.MIN_SITES], "served_stages", SetupError)
-        return self.num_sites
+        """Returns the sites of the fewest whole replicas with which a run goes on."""
+        size, quorum = self.hosted.axis.size, self.hosted.quorum
+        least = size * quorum.members if quorum else self.num_sites
+        if (wanted or least) < least:
+            raise SetupError(
+                f"--min-sites {wanted}, but a pipeline needs all its stages, and only "
+                f"a `quorum` lets replicas be missing: pass {least}, or omit it"
+            )
+        num_replicas = -(-(wanted or least) // size)
+        for count in reversed(range(num_replicas, self.hosted.num_replicas)):
+            if problem := find_group_problem(self.scheme, count):
+                raise SetupError(
+                    f"{count} of the replicas cannot exchange: {problem}; change the "
+                    f"scheme, or raise its `quorum` to {count + 1}"
+                )
+        return num_replicas * size
 
     def adopt(self, record: Record, run_dir: Path) -> None:
         """Refuses other sites than before, since each has only its own stage."""

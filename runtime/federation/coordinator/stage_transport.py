@@ -2,10 +2,16 @@
 
 The coordinator relays their posts, and combines the updates of any replicas. This
 transport accepts of both only what the instructions so far call for.
+
+A site may lack the checkpoint from which it is told to start, because it is new or its
+team has been away. Its messages are then kept back until `copies/` has supplied it.
+
+A site that falls silent keeps its connection, so that it can go on where it was. Under
+a `quorum`, it is dropped once the `grace` is over, if enough other teams are whole.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from diamond.runtime.actors.messages import Message
@@ -14,14 +20,26 @@ from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.stage_checkpoints import (
+    Entry,
+    PendingSave,
+    choose_start,
+    list_whole_teams,
+)
 from diamond.runtime.federation.coordinator.transport import Member, SiteTransport
-from diamond.runtime.federation.expectations import EXPECT_READY, Expected, expect_done
+from diamond.runtime.federation.expectations import (
+    EXPECT_READY,
+    Expected,
+    expect_done,
+    shorten_saved,
+)
 from diamond.runtime.federation.stages.posts import Allowance
 from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.notes import as_warning
 
 # Beside the posts of two steps and the batches of a round, a site's queue may hold this
 # many other messages.
-SPARE_MESSAGES = 8
+SPARE_MESSAGES = 32
 
 
 @dataclass(kw_only=True)
@@ -29,11 +47,20 @@ class _Stage(Member):
     """A site that has been ready, with what it may still send to the others."""
 
     allowance: Allowance
+    ready: protocol.SiteReady
     instructed_at: float = 0.0
+    is_idle: bool = True  # No instruction has left for it yet.
+    first_save: float = math.inf  # It writes no checkpoint before this step.
+    lacking: Entry | None = None  # It has to get this checkpoint first.
+    kept_back: list[Message] = field(default_factory=list)
 
 
 class StageTransport(SiteTransport[StageStudy, _Stage]):
-    """The `SiteTransport` of sites that each train one stage."""
+    """The `SiteTransport` of sites that each train one stage.
+
+    Attributes:
+        copies: Keeps the coordinator's copy of the stages, and supplies sites.
+    """
 
     def __init__(
         self, study: StageStudy, reception: Reception, min_sites: int, patience: float
@@ -46,13 +73,62 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         for stage in range(study.num_stages):
             study.get_exchanges(stage)
         self._heard_at = self.now()
-        self._longest_save = 0.0  # in seconds, among the sites of the latest checkpoint
+        self._saves: dict[int, PendingSave] = {}  # by step
+        self._start: Entry | None = None
+        self._supplied: tuple[int, ...] = ()  # These replicas lacked that checkpoint.
+        self._unsupplied: dict[
+            int, Entry
+        ] = {}  # what each member has last failed to get
+        self._awaited: list[int] = []  # The user knows that a start waits for these.
+
+    def _choose_start(self) -> tuple[Entry | None, list[int]]:
+        idle = (x.guest for x in self._members.values() if x.is_idle)
+        held = {guest.site: guest.saved or [] for guest in idle}
+        stages = [*map(self._study.list_replicas, range(self._study.num_stages))]
+        return choose_start(self._record.saved, [], held, stages)
+
+    def find_start(self) -> tuple[int, int]:
+        """Chooses the newest checkpoint of which each stage may still be somewhere."""
+        step, _ = self._choose_start()[0] or (0, None)
+        return step, step
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
-        """Forgets the checkpoints after `step`, which the sites will discard."""
-        self._record.saved = [x for x in self._record.saved if x[0] <= step]
+        """Returns the teams that start at once, and forgets all later checkpoints."""
+        (entry, awaited), record = self._choose_start(), self._record
+        if awaited and awaited != self._awaited:
+            self._note(
+                f"waiting for site {self._label(*awaited)}, which may have step "
+                f"{step:,}; if its disk is lost, invite another machine in its place"
+            )
+        self._awaited, size = awaited, self._study.num_stages
+        is_first = not (self._history or record.saved)
+        is_short = is_first and len(ready) * size < self._reception.num_to_start
+        if awaited or is_short or (record.saved and not entry):
+            return []
+        if record.saved and (last := record.saved[-1][0]) > step:
+            lost = f"a stage of step {last:,} is lost, so all go back to step {step:,}"
+            self._note(as_warning(lost))
+        record.saved = [x for x in record.saved if x[0] < step] + (
+            [entry] if entry else []
+        )
         self._reception.save_record()
-        return super().find_holders(ready, step)
+        self._start, self._saves = entry, {}
+        guests = (x.guest for x in self._members.values())
+        whole = list_whole_teams(
+            {x.site for x in guests if entry in (x.saved or ())}, size
+        )
+        # Under a quorum, the other teams catch up while these already train.
+        first = [team for team in ready if team % self._config.num_ranks in whole]
+        self._supplied = tuple(
+            x for x in range(self._config.num_ranks) if x not in whole
+        )
+        return super().find_holders(
+            first if first and self._study.quorum else ready, step
+        )
+
+    def can_catch_up(self, member: int) -> bool:
+        """Returns True, since a team gets its state as a checkpoint."""
+        return True
 
     def send(self, member: int, message: Message) -> None:
         """Queues a message, and accepts the answers that it calls for."""
@@ -62,6 +138,11 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         max_queued = 2 * self._num_posts + num_batches + SPARE_MESSAGES
         if isinstance(message, rounds.Train):
             self._expect(site, message := self._revise(site, message))
+        elif isinstance(message, rounds.Rollback) and site.is_idle:
+            # The site knows of no start, and so is as ready as it has said.
+            if (member, site.ready) not in self._deliveries:
+                self._welcome(member, guest, site.ready)
+            return
         elif not site.is_training:  # The site has been told to roll back already.
             return
         elif isinstance(message, rounds.Rollback):
@@ -73,7 +154,49 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             self._reception.drop(guest, "does not read what the other stages send")
         elif isinstance(message, rounds.Results):
             site.allowance.answer()
-        self._reception.send(guest, message)
+        elif isinstance(message, rounds.Regroup):
+            site.allowance.regroup(message.instruction)
+            message = replace(message, history=self._history)
+        site.kept_back.append(message)
+        self._release(site)
+
+    def _release(self, site: _Stage) -> None:
+        """Sends a site's messages, unless it still lacks the checkpoint for them."""
+        if site.lacking in (None, *(site.guest.saved or ())):
+            site.lacking, site.is_idle = None, False
+            while site.kept_back:
+                self._reception.send(site.guest, site.kept_back.pop(0))
+
+    def _revise(self, site: _Stage, message: rounds.Instruct) -> rounds.Instruct:
+        """Also has the others save for a newcomer, and chooses who evaluates."""
+        study, given = self._study, message.instruction
+        if given.restores or given.catches_up:
+            site.lacking = (
+                self._start if given.restores else [given.step, self._history]
+            )
+        if given.restores and not given.catches_up:
+            site.first_save = given.step
+        elif site.instruction.catches_up:
+            site.first_save = given.step + 1
+        # An evaluation can take an hour, and is made up for when the run resumes.
+        is_stop = given.ends_run and given.step < study.num_steps
+        evaluates = given.evaluates and not (
+            is_stop and not self._controller.stop_reason
+        )
+        if study.quorum:
+            first = min({*given.group} - {*given.newcomers}, default=None)
+            evaluates &= first == site.guest.site // study.num_stages
+        elif given.restores and given.step:
+            # A state from another replica upsets the balance of drift corrections.
+            given = replace(given, newcomers=self._supplied)
+        saves = given.saves or bool(given.newcomers and not given.restores)
+        given = replace(given, saves=saves, evaluates=evaluates)
+        given = super()._revise(site, replace(message, instruction=given)).instruction
+        # An evaluation may have found a better step since the round was dealt.
+        best = self._controller.best_step
+        saves = given.saves and given.step >= site.first_save
+        site.instruction = replace(given, saves=saves, best_step=best)
+        return replace(message, instruction=site.instruction, history=self._history)
 
     def _expect(self, site: _Stage, message: rounds.Instruct) -> None:
         """Accepts the answers to an instruction, after those that are still due."""
@@ -81,16 +204,19 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         site.instructed_at = self._heard_at = now
         site.allowance.grant(message, only_sent=True)
         if given.saves:
+            save = PendingSave([given.step, self._history], given.restores)
+            self._saves.setdefault(given.step, save)
             # If a fast team saved again before a slow one had, its sites could delete
             # the only checkpoint that all have.
             self._timer.note_pause(math.inf, now)
         replica, stage = divmod(site.guest.site, self._study.num_stages)
         is_last, step = stage == self._study.num_stages - 1, {"step": given.step}
         reports = [Expected(Saved.kind, step)] * given.saves
-        if is_last and replica == 0 and given.evaluates:
+        if is_last and given.evaluates and (replica == 0 or self._study.quorum):
             fields = {**step, "metrics": self._are_metrics}
             reports.append(Expected(Measured.kind, fields))
-        in_step = [Expected(rounds.Passed.kind)] * is_last + [expect_done(is_last)]
+        has_loss = is_last and not given.catches_up
+        in_step = [Expected(rounds.Passed.kind)] * has_loss + [expect_done(has_loss)]
         reports += [Expected(End.kind)] if given.ends_run else in_step
         site.guest.owed.expect(reports, appends=True)
 
@@ -99,7 +225,58 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         has_names = type(value) is dict and sorted(value) in ([], names)
         return has_names and all(type(x) is float for x in value.values())
 
+    def _list_in_contact(self) -> list[int]:
+        """Returns the replicas that train, and none of whose sites is silent."""
+        hub, sites = self._reception.hub, self._members.values()
+        training = (x.guest for x in sites if x.is_training and not x.is_idle)
+        present = {x.site for x in training if not hub.get_absence(x.connection)}
+        return list_whole_teams(present, self._study.num_stages)
+
+    @property
+    def is_training(self) -> bool:
+        """Whether enough teams are in contact to finish their step, and to save it."""
+        return len(self._list_in_contact()) >= self._config.min_members
+
     def _watch_sites(self) -> None:
+        """Supplies sites that lack their checkpoint, and gives up on silent ones."""
+        if self._deliveries:  # The coordinator of rounds has yet to hear of something.
+            return
+        self._complete_saves()
+        quorum = self._study.quorum
+        for member, site in [*self._members.items()]:
+            guest = site.guest
+            if site.lacking and site.lacking[0] not in self._list_unwritten():
+                self._release(site)
+                if site.lacking:
+                    self._give_up_supply(member, site.guest, site.lacking)
+            absence = self._reception.hub.get_absence(guest.connection)
+            if absence and not guest.dropped_for:
+                if not site.is_training:  # It has nothing in memory to wait for.
+                    self._reception.drop(guest, "has stayed away")
+                elif quorum and absence > quorum.grace and self.is_training:
+                    reason = "has stayed away, so the other replicas go on"
+                    self._reception.drop(guest, reason)
+        self._watch_hangs()
+
+    def _give_up_supply(self, member: int, guest: Guest, entry: Entry) -> None:
+        """Has a site wait for another start, unless that has led here again."""
+        if self._unsupplied.get(member) == entry:
+            self._refuse(guest, entry)
+        else:
+            self._unsupplied[member] = entry
+            self.send(member, rounds.Rollback())
+
+    def _refuse(self, guest: Guest, entry: Entry) -> None:
+        advice = self._record.advise_on_missing(
+            "join with the run directory that has it, or serve with another --out"
+        )
+        reason = f"lacks its stage's checkpoint of step {entry[0]:,}"
+        self._reception.drop(guest, f"{reason}, and nobody can send it: {advice}")
+
+    def _list_unwritten(self) -> list[int]:
+        return [step for step, save in self._saves.items() if not save.is_restored]
+
+    def _watch_hangs(self) -> None:
         """Drops a site whose device or disk hangs, although its heartbeats go on.
 
         One such site silences all stages, so silence does not tell which it is. All are
@@ -117,35 +294,36 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
                 f"no stage has sent or received anything for {patience:g} s, so all go "
                 "back to their checkpoint; if they are only slow, raise --patience"
             )
-            for member in self._members:
-                self.send(member, rounds.Rollback())
+            for member, site in [*self._members.items()]:
+                if site.is_training:
+                    self.send(member, rounds.Rollback())
 
     def _welcome(self, member: int, guest: Guest, ready: protocol.SiteReady) -> None:
         """Passes a ready site on, unless it could not resume with the others."""
         is_new = self._members.pop(member, None) is None
         guest.owed.expect([])
-        waiting = (x.guest for x in self._members.values() if x.asked_at == math.inf)
-        held, recorded = [x.saved or [] for x in (guest, *waiting)], self._record.saved
+        allowance = self._study.make_allowance(guest.site)
+        self._members[member] = _Stage(guest, allowance=allowance, ready=ready)
         # Nobody else has this stage. Starting again from step 0 would make the other
         # sites delete their checkpoints, so the user has to decide on that.
-        if recorded and not any(all(entry in x for x in held) for entry in recorded):
-            advice = self._record.advise_on_missing(
-                "join with the run directory that has it, or serve with another --out"
-            )
-            reason = f"lacks its stage's checkpoint of step {recorded[-1][0]:,}"
-            self._reception.drop(guest, f"{reason}: {advice}")
+        if (recorded := self._record.saved) and not self._choose_start()[0]:
+            del self._members[member]
+            self._refuse(guest, recorded[-1])
             return
-        allowance = self._study.make_allowance(guest.site)
+        self._reception.hub.hold(guest.connection)
+        guest.owed.allow(Expected(protocol.Leave.kind))
         guest.owed.delegate(rounds.Post.kind, allowance.spend)
         guest.owed.delegate(rounds.Contribute.kind, allowance.spend_update)
-        self._members[member] = _Stage(guest, allowance=allowance)
         if is_new:
             self._note(f"site {self._label(guest.site)} is ready")
         self._deliveries.append((member, ready))
 
     def _translate(self, member: int, site: _Stage, message: Message) -> Message | None:
         self._heard_at = self.now()
-        if not (site.is_training or isinstance(message, Saved | Measured)):
+        if isinstance(message, Saved):
+            self._note_saved(site, message.step)
+            return None
+        if not (site.is_training or isinstance(message, Measured)):
             return None  # It was sent before a rollback.
         if isinstance(message, rounds.Passed):
             # The next instruction allows further posts. Without this check, the last
@@ -157,10 +335,35 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
                 return None
         return super()._translate(member, site, message)
 
-    def _record_checkpoint(self, site: _Stage) -> bool:
-        """Also tells the timer how long a complete checkpoint has held up training."""
-        self._longest_save = max(self._longest_save, self.now() - site.instructed_at)
-        if is_complete := super()._record_checkpoint(site):
-            self._timer.note_pause(self._longest_save, self.now())
-            self._longest_save = 0.0
-        return is_complete
+    def _note_saved(self, site: _Stage, step: int) -> None:
+        """Notes that a site has written a checkpoint, unless the run has left it."""
+        if (save := self._saves.get(step)) and save.entry[1] == site.history:
+            save.savers.add(site.guest.site)
+            save.seconds = max(save.seconds, self.now() - site.instructed_at)
+            if not save.is_restored:
+                older = site.guest.saved or ()
+                site.guest.saved = shorten_saved([*older, save.entry])
+
+    def _complete_saves(self) -> None:
+        """Records each checkpoint that all remaining teams have written."""
+        training = [x for x in self._members.values() if x.is_training]
+        for step, save in sorted(self._saves.items()):
+            due = {x.guest.site for x in training if x.first_save <= step}
+            if not due <= save.savers:
+                return
+            num_whole = len(list_whole_teams(save.savers, self._study.num_stages))
+            if num_whole >= (1 if self._study.quorum else self._config.num_ranks):
+                if not save.is_restored:
+                    self._record_checkpoint(*save.entry, self._controller.best_step)
+                self._deliveries.append((min(save.savers), Saved(step)))
+            elif not training:
+                return  # A site that rolls back may still report it.
+            del self._saves[step]
+            self._timer.note_pause(
+                math.inf if self._saves else save.seconds, self.now()
+            )
+
+    def _follow_up(self, member: int) -> None:
+        """Lets no team that has just lost a site end the run."""
+        if member in self._members:
+            super()._follow_up(member)

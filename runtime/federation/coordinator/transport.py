@@ -18,13 +18,14 @@ import math
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections import Counter, deque
+from collections import deque
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.actors.coordination import LogEventFn
 from diamond.runtime.actors.messages import Message
-from diamond.runtime.actors.protocol import End, NonFinite, Saved
+from diamond.runtime.actors.protocol import End, NonFinite
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.protocol import Instruction
@@ -74,6 +75,7 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
     """
 
     leaver: int | None = None
+    _controller: RunController
 
     def __init__(
         self, study: StudyT, reception: Reception, min_sites: int, patience: float
@@ -83,9 +85,6 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         self._label = reception.label
         self._min_sites, self._patience = min_sites, patience
         self._config = replace(study.make_round_config(min_sites), has_sites=True)
-        # A checkpoint, or the run's end, counts once this many sites have reported it.
-        self._num_reporters = study.num_sites if self._config.is_paced else 1
-        self._num_savers = Counter[tuple[int, str]]()  # by step and history
         self._members: dict[int, MemberT] = {}
         self._deliveries: deque[Delivery] = deque()
         self._timer = CheckpointTimer(study.session.scheme, self.now())
@@ -93,6 +92,7 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
 
     def make_coordinator(self, controller: RunController, log: LogEventFn) -> Teams:
         """Returns the coordinator that leads the sites through this transport."""
+        self._controller = controller
         timing = self._config, controller, self._study.ends_round, self.find_start
         hooks = self.find_holders, self.can_catch_up, self.count_awaited
         return Teams(self._config, lambda x: RoundCoordinator(*timing, x, *hooks), log)
@@ -104,23 +104,12 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         """Returns the monotonic time in seconds."""
         return time.monotonic()
 
+    @abstractmethod
     def find_start(self) -> tuple[int, int]:
         """Returns the `(step, clock)` at which training starts or resumes.
 
-        The step is that of the newest recorded checkpoint that enough ready sites have:
-        one site, several under a robust mean, or all stages. If there is no such
-        checkpoint, it is the newest recorded one, and the run waits for sites that have
-        it. The clock counts optimizer steps, and equals the step in a served run.
+        The clock counts optimizer steps, and equals the step in a served run.
         """
-        enough = max(self._num_reporters, self._config.num_witnesses)
-        step = (self._list_held(enough) or self._record.saved or [[0]])[-1][0]
-        return step, step
-
-    def _list_held(self, enough: int | None = None) -> list[list[Any]]:
-        """Returns the recorded checkpoints that `enough` sites have, or all of them."""
-        held = [site.guest.saved or [] for site in self._members.values()]
-        saved, count = self._record.saved, enough or len(held)
-        return [entry for entry in saved if sum(entry in x for x in held) >= count]
 
     def find_holders(self, ready: list[int], step: int) -> list[int]:
         """Returns the teams that can restore `step`, and begins a new history."""
@@ -145,8 +134,8 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         """Limits an instruction to what the scheme calls for, and may add a save."""
         study, given = self._study, message.instruction
         has_state = not (given.receives_state or given.catches_up)
-        is_timed = self._timer.is_due(given.step, self.now()) and has_state
-        saves = (given.saves or is_timed) and given.step > 0
+        is_timed = self._timer.is_due(given.step, self.now(), is_named=given.saves)
+        saves = (given.saves or (is_timed and has_state)) and given.step > 0
         evaluates = given.evaluates and study.is_evaluated(given.step, given.ends_run)
         given = replace(given, saves=saves, evaluates=evaluates)
         if isinstance(message, rounds.Train):
@@ -201,8 +190,9 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
                 if site.instruction.ends_run and not self._config.is_paced:
                     self._note(as_warning(f"{reason}, and gave no metrics"))
                 return replace(message, reason=reason)
-            case Saved():
-                return message if self._record_checkpoint(site) else None
+            case protocol.Leave():
+                self.leaver = site.guest.site
+                return None
             case protocol.SiteDone(converged, replica, means, loss=loss):
                 # A site reports only the means of its round. The event log needs values
                 # for each step, so the means are repeated.
@@ -212,32 +202,17 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
                 return rounds.Done(losses, converged, replica, metrics)
         return message
 
-    def _record_checkpoint(self, site: MemberT) -> bool:
-        """Records a site's checkpoint, and returns whether to log it as an event.
-
-        All sites save the same step, and only the report that completes it counts.
-        """
-        entry = site.instruction.step, site.history
-        self._num_savers[entry] += 1
-        if self._num_savers[entry] < self._num_reporters:
-            return False
-        del self._num_savers[entry]
-        # The site has started from this checkpoint, so the record has it.
-        if site.instruction.restores:
-            return True
-        is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
-        if not is_new or site.history != self._history:
-            return False
-        given, every = site.instruction, self._study.session.scheme.train.archive
-        self._record.add_saved(given.step, site.history, given.best_step, every)
+    def _record_checkpoint(self, step: int, history: str, best: int | None) -> None:
+        """Records a checkpoint, beside which the sites keep that of step `best`."""
+        every = self._study.session.scheme.train.archive
+        self._record.add_saved(step, history, best, every)
         self._reception.save_record()
-        return True
 
     def _follow_up(self, member: int) -> None:
         """Reports the run's end once every site that was told to end has done so."""
         training = (site for site in self._members.values() if site.is_training)
         ended = [site.has_ended for site in training if site.instruction.ends_run]
-        if len(ended) >= self._num_reporters and all(ended):
+        if ended and all(ended):
             self._deliveries.append((member, End()))
 
     @property
@@ -249,3 +224,14 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         """Returns the sites that are neither training nor ready to."""
         present = {site.guest.site for site in self._members.values()}
         return [site for site in range(self._study.num_sites) if site not in present]
+
+    def describe_shortage(self) -> str | None:
+        """Says for which sites training waits, or returns None if it can go on."""
+        absent = self.list_absent()
+        teams = {site // self._config.num_stages for site in absent}
+        if self._config.num_ranks - len(teams) >= self._config.min_members:
+            return None
+        needed = f"{self._min_sites} sites"
+        if self._config.num_stages > 1 and self._min_sites < self._study.num_sites:
+            needed = format_count(self._config.min_members, "whole replica")
+        return f"training needs {needed}, and waits for site {self._label(*absent)}"

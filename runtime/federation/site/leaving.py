@@ -1,10 +1,12 @@
-"""Lets a site stop a differentially private run without wasting privacy budget.
+"""Lets a site stop without making the others repeat their steps.
 
 Some runs need every site, such as those with masked sums. Losing a site then sends all
 sites back to their last checkpoint. Every step that they repeat releases another noisy
 update, and so uses up more of the `epsilon` that their policies allow, their *privacy
 budget*. A site that gets a stop signal therefore finishes its round, and sends Leave.
 The coordinator then has all sites save, and waits until they are back.
+
+The stages of a pipeline do the same, since their steps can take minutes.
 """
 
 import contextlib
@@ -21,6 +23,7 @@ from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.failures import Failure
 from diamond.runtime.federation.protocol import Leave, MaskedDone, SiteDone
 from diamond.runtime.system.stop_signals import list_stop_signals
 
@@ -31,9 +34,11 @@ class LeavingLink:
     Args:
         link: Leads to the coordinator.
         note: Receives messages for the user.
+        is_stage: Whether the site is a stage, which may ask to leave at any time.
     """
 
-    def __init__(self, link: Link, note: LogFn) -> None:
+    def __init__(self, link: Link, note: LogFn, *, is_stage: bool = False) -> None:
+        self._is_stage = is_stage
         self._link, self._note = link, note
         self._is_training = False
         self._stop: Callable[[], Any] | None = None  # the handler that was put off
@@ -46,7 +51,7 @@ class LeavingLink:
         needs_all = is_masked(scheme) or scheme.mesh[0].size <= 2
         may_handle = threading.current_thread() is threading.main_thread()
         with contextlib.ExitStack() as stack:
-            if scheme.train.privacy and needs_all and may_handle:
+            if (self._is_stage or (scheme.train.privacy and needs_all)) and may_handle:
                 for number in list_stop_signals():
                     if callable(handler := signal.getsignal(number)):
                         signal.signal(number, partial(self._on_signal, handler))
@@ -63,10 +68,17 @@ class LeavingLink:
             handler(number, frame)
             return
         self._stop = partial(handler, number, None)
-        self._note(
-            "stopping after this round, so that no site has to repeat private steps; "
-            "repeat the signal to exit immediately"
-        )
+        when = "after this round, so that no site has to repeat private steps"
+        if self._is_stage:
+            when = "once all stages have saved the step under way"
+            # The signal may have come in the middle of another `send`.
+            threading.Thread(target=self._ask_to_leave, daemon=True).start()
+        self._note(f"stopping {when}; repeat the signal to exit immediately")
+
+    def _ask_to_leave(self) -> None:
+        # The training thread meets the same error, and reports it.
+        with contextlib.suppress(ConnectionError, Failure):
+            self._link.send(Leave())
 
     def _stop_if_asked(self) -> None:
         if self._stop:
@@ -79,7 +91,11 @@ class LeavingLink:
         if isinstance(message, Ready):
             self._is_training = False
             self._stop_if_asked()
-        elif isinstance(message, SiteDone | MaskedDone) and self._stop:
+        elif (
+            isinstance(message, SiteDone | MaskedDone)
+            and self._stop
+            and not self._is_stage
+        ):
             # Leave has to come first, because the coordinator starts the next round as
             # soon as every site is done.
             self._link.send(Leave())

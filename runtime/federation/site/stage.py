@@ -3,7 +3,7 @@
 The site's training loop is that of `actors/rounds/member.py`. It talks to the
 coordinator through these links, wrappers that each do one job and pass a message on:
 
-    ProgressLink -> StageGuard -> MeteredLink
+    ProgressLink -> StageGuard -> LeavingLink -> MeteredLink
 """
 
 import dataclasses
@@ -28,6 +28,7 @@ from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.protocol import refuse, require
 from diamond.runtime.federation.results import get_model_step, is_sound
 from diamond.runtime.federation.site.guard import FinishedError, receive_answer
+from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.stage_duties import SiteStageDuties
@@ -131,7 +132,7 @@ class StageSite:
         self._store = SiteStore(store, self._own, study.job.hosted.scheme)
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
-        self.max_bytes = max(posted, study.get_exchanges(self._stage).max_result_bytes)
+        self.max_bytes = max(posted, study.count_result_bytes(self._stage))
         state.prepare_checkpoints(self._store.discard)
         state.open_log(hosted.scheme, study.num_steps, self._store.recover())
         if self.study.num_replicas > 1:
@@ -145,7 +146,8 @@ class StageSite:
         """Trains to the end, hands the stage in, and returns the run's result."""
         study, site, progress = self.study, self._site, self._progress
         saved, norms = self._store.list_histories, self._state.dialog.norms
-        guard = StageGuard(link, study, site, saved, norms=norms)
+        leaving = LeavingLink(link, progress.note, is_stage=True)
+        guard = StageGuard(leaving, study, site, saved, norms=norms)
         watched = ProgressLink(guard, study, self._state)
         duties = partial(
             SiteStageDuties, study, self._store, lambda: guard.history, progress
@@ -156,7 +158,10 @@ class StageSite:
         if self._state.file.result is None:
             link.hold()
         try:
-            with explain_out_of_memory(lambda: self._own.plan):
+            with (
+                leaving.defer_signals(study.session.scheme),
+                explain_out_of_memory(lambda: self._own.plan),
+            ):
                 while True:
                     member.run(watched, link.has_message)
                     # This site has ended. But if another is lost before it has too, all

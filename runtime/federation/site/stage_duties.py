@@ -1,11 +1,11 @@
 """Gives the training loop of a stage its batches and its checkpoints, at a site.
 
-Site 0 reads the batches and posts them to the other sites. It does so ahead of need,
-once a step's activations have left and its link is idle. The held-out examples travel
-in the same way before the first evaluation, and the sites keep them.
+A *reader* has the data, and posts the batches to the other sites. It does so ahead of
+need, once a step's activations have left and its link is idle. The held-out examples
+travel in the same way before the first evaluation, and the sites keep them.
 
 With R replicas, a batch has R shards, and shard r of batch t has the id R t + r. Site 0
-posts each replica its own shard, and only the first replica the held-out examples.
+is the reader of all replicas, unless each has data of its own at its first site.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.stages.posts import BATCH, EXAMPLES, BatchForecast
 from diamond.runtime.federation.stages.study import StageStudy
 
-# In one step, site 0 posts two batches ahead, or as many as have this size. A whole
+# In one step, a reader posts two batches ahead, or as many as have this size. A whole
 # round's would hold up its next activations. With two, only a replica that is more than
 # twice as fast ever waits for a batch, and it would wait at the exchange anyway.
 BYTES_AHEAD = 2**20
@@ -57,9 +57,14 @@ class SiteStageDuties(StageDuties):
         self._study, self._store, self._get_history = study, store, get_history
         self._progress, self._site = progress, mailbox.host
         self._data, self._shapes = study.session.data, study.shard_shapes
+        replica = self._site // study.num_stages
+        self._first = replica * study.num_stages  # This site begins the own replica.
+        self._reader = self._first if study.has_own_data else 0
+        # These are the replicas to which the reader posts.
+        self._fed = [replica] if study.has_own_data else range(study.num_replicas)
         self._step = self._saved_step = 0
         self._forecast = BatchForecast(study.num_replicas)
-        self._unsent: list[int] = []  # the ids of the shards that site 0 has to post
+        self._unsent: list[int] = []  # the ids of the shards that a reader must post
         self._ahead = deque[Batch]()  # its own shards of the batches that it has posted
         self._held_out: Batch | None = None
 
@@ -88,12 +93,13 @@ class SiteStageDuties(StageDuties):
             yield from evaluate_stage(self, state)
 
     def read_batch(self, instruction: Instruction) -> Batch:
-        """Returns a step's batch, which site 0 has normally posted already."""
+        """Returns a step's batch, which the reader has normally posted already."""
         self._step, ids = instruction.step, instruction.shard_ids
         self._progress.advance(self._step)
         num_skipped, due = self._forecast.advance(ids)
-        if self._site > 0:
-            *_, post = (self.mailbox.take(0, BATCH) for _ in range(num_skipped + 1))
+        if self._site != self._reader:
+            for _ in range(num_skipped + 1):
+                post = self.mailbox.take(self._reader, BATCH)
             return unpack_batch(post.arrays, self._shapes)
         is_last_round = self._step + len(ids) == self._study.num_steps
         self._unsent += due[:-1] if is_last_round else due
@@ -102,24 +108,25 @@ class SiteStageDuties(StageDuties):
         return self._ahead.popleft()
 
     def read_ahead(self) -> None:
-        """At site 0, posts the examples that later instructions will call for."""
-        if self._site == 0:
-            if self._study.is_evaluated(self._step + 1):
+        """At a reader, posts the examples that later instructions will call for."""
+        if self._site == self._reader:
+            if self._site == 0 and self._study.is_evaluated(self._step + 1):
                 self.read_held_out()
             count = max(BYTES_AHEAD // self._study.batch_bytes, 2)
             self._ahead.extend(map(self._post_shards, self._unsent[:count]))
             del self._unsent[:count]
 
     def read_held_out(self) -> Batch:
-        """Returns the held-out examples, which site 0 posts at the first call."""
+        """Returns the held-out examples, which the reader posts at the first call."""
         count = count_held_out(self._data)
-        # The other replicas only need to know whether there are any examples.
-        if not count or self._site >= self._study.num_stages:
+        # Replicas that never evaluate only need to know whether there are any examples.
+        if not count or (self._first > 0 and not self._study.quorum):
             return self._data.held_out()
-        if self._held_out is None and self._site == 0:
-            self._held_out = self._post(0, EXAMPLES, self._study.read_held_out())
+        if self._held_out is None and self._site == self._reader:
+            examples = self._study.read_held_out()
+            self._held_out = self._post(self._fed[0], EXAMPLES, examples)
         elif self._held_out is None:
-            arrays = self.mailbox.take(0, EXAMPLES).arrays
+            arrays = self.mailbox.take(self._reader, EXAMPLES).arrays
             shapes = make_batch_shapes(self._shapes, count)
             self._held_out = unpack_batch(arrays, shapes)
         return self._held_out
@@ -127,8 +134,8 @@ class SiteStageDuties(StageDuties):
     def _post_shards(self, first: int) -> Batch:
         """Sends each replica its shard of a batch, and returns the `first` shard."""
         shards = [
-            self._post(replica, BATCH, self._study.read_shard(first + replica))
-            for replica in range(self._study.num_replicas)
+            self._post(replica, BATCH, self._study.read_shard(shard_id))
+            for shard_id, replica in enumerate(self._fed, first)
         ]
         return shards[0]
 

@@ -43,22 +43,17 @@ class StageGuard(GuardedLink[StageStudy]):
     def _check(self, message: Message) -> None:
         match message:
             case rounds.Train(given):
-                step = given.step
-                require(self._may_advance, f"a jump to step {step:,}")
-                if given.restores:
-                    saved = (x for x, _ in self._list_saved())
-                    require(step in (0, *saved), f"the state of step {step:,}")
-                takes = message.arrays or given.receives_state or given.catches_up
-                require(not takes, "the use of a foreign model")
-                require(not given.sends_state, "this site's uncompressed state")
-                # Site 0 sends a round's batches once, so they must stay as they are.
-                rest = () if given.restores else self._instruction.shard_ids[1:]
-                is_rest = given.shard_ids == (rest or given.shard_ids)
-                require(is_rest or given.ends_run, "a step on other examples")
-                self._check_round(given)
-                self._end, self._may_advance = step + 1, False
-                self._awaited = rounds.Train, rounds.Post, rounds.Results
+                self._check_state(given, has_arrays=bool(message.arrays))
+                if given.catches_up:
+                    self._instruction, self._end = given, given.step
+                else:
+                    self._check_step(given)
+                self._awaited = rounds.Instruct, rounds.Post, rounds.Results
                 self._allowance.grant(message)
+            case rounds.Regroup(given):
+                self._check_group(given)
+                is_due = self._study.quorum and self._allowance.regroup(given)
+                require(is_due, "an update that it has had, or out of turn")
             case rounds.Post(sender):
                 require(sender != self._site, "the use of its own post")
                 try:
@@ -70,3 +65,42 @@ class StageGuard(GuardedLink[StageStudy]):
                 require(is_due, "the use of a mean of other shapes, or out of turn")
             case rounds.Rollback():
                 require(self._end, "a rollback before its first step")
+
+    def _check_state(self, given: rounds.Instruction, *, has_arrays: bool) -> None:
+        """Refuses any state but one of the site's checkpoints, at a start."""
+        if given.restores or given.catches_up:
+            saved = (x for x, _ in self._list_saved())
+            require(given.step in (0, *saved), f"the state of step {given.step:,}")
+        has_work = given.shard_ids or given.saves or given.evaluates or given.ends_run
+        may_catch_up = self._study.quorum and self._end is None and not has_work
+        takes = has_arrays or given.receives_state
+        is_foreign = takes or (given.catches_up and not may_catch_up)
+        require(not is_foreign, "the use of a foreign model")
+        require(not given.sends_state, "this site's uncompressed state")
+
+    def _check_step(self, given: rounds.Instruction) -> None:
+        """Refuses any step but the next, on the batch that is due."""
+        step, last = given.step, self._instruction
+        require(self._may_advance, f"a jump to step {step:,}")
+        # A team that has caught up joins the others anywhere in that round.
+        is_plain = not (given.restores or given.saves or given.evaluates)
+        if last.catches_up and self._end is not None and is_plain:
+            steps = range(last.step, self._study.find_round_end(last.step))
+            self._end = step if step in steps else last.step
+        # A round's batches are sent once, so they must stay as they are.
+        rest = () if given.restores else last.shard_ids[1:]
+        is_rest = given.shard_ids == (rest or given.shard_ids)
+        require(is_rest or given.ends_run, "a step on other examples")
+        self._check_round(given)
+        if not given.ends_run:
+            self._check_group(given)
+        self._end, self._may_advance = step + 1, False
+
+    def _check_group(self, given: rounds.Instruction) -> None:
+        """Refuses a group without this replica, or one that is below the quorum."""
+        study, group = self._study, given.group
+        least = study.quorum.members if study.quorum else study.num_replicas
+        known = tuple(rank for rank in range(study.num_replicas) if rank in group)
+        is_member = self._site // study.num_stages in group
+        is_sound = group == known and is_member and len(group) >= least
+        require(is_sound, "an exchange in another group")

@@ -72,7 +72,8 @@ def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
         f"in each of up to {format_count(study.num_steps, 'step')}": steps,
         f"in each evaluation, {format_count(num_evaluations, 'time')}": (
             _format_sizes(in_evaluation)
-            + ["the held-out metrics"] * (is_last and replica == 0)
+            + ["the held-out metrics"]
+            * (is_last and (replica == 0 or bool(study.quorum)))
         ),
         "at the end": [
             f"the trained parameters of this stage: {format_bytes(model)}{inputs}"

@@ -4,9 +4,14 @@ If a pipeline has replicas, the sites that hold the same stage form a group. A s
 call for several batches of collectives, such as all-reduces, within each group. A site
 sends its inputs to one batch, its *contribution*, and the coordinator answers with the
 results once the whole group has done so. Only then does the site send the next.
+
+The batches belong to up to three *calls* of the stage's program, each of which ends
+with a contribution that is marked `last`. If the group shrinks, a call begins anew.
 """
 
 from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple
 
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.plan.plan import find_due_exchanges
@@ -15,8 +20,17 @@ from diamond.runtime.actors.rounds.protocol import Contribute, encode_contributi
 from diamond.runtime.federation.study import count_bytes
 
 
+class Update(NamedTuple):
+    """A contribution that is due, with its step, its call and its answer's layouts."""
+
+    step: int
+    call: int
+    message: Contribute
+    results: Layouts
+
+
 class StageExchanges:
-    """The contributions of one stage, traced once for each kind of step in the run.
+    """A stage's contributions in one size of group, traced for each kind of step.
 
     Their arrays are zeros that take no memory.
 
@@ -41,9 +55,14 @@ class StageExchanges:
         sizes = (count_bytes(self.predict_results(x)) for x, _ in planned)
         self.max_result_bytes = max(sizes, default=0)
 
-    def list_contributions(self, step: int) -> list[Contribute]:
+    def list_updates(self, step: int, attempt: int) -> list[Update]:
         """Returns the contributions of a zero-based step, in their order."""
-        return self._by_due[find_due_exchanges(self._plan, step)]
+        updates, call = [], 0
+        for planned in self._by_due[find_due_exchanges(self._plan, step)]:
+            message = replace(planned, attempt=attempt)
+            updates.append(Update(step, call, message, self.predict_results(message)))
+            call += message.last
+        return updates
 
     def predict_results(self, contribution: Contribute) -> Layouts:
         """Returns the types and shapes of the answer to a contribution."""

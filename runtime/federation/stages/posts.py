@@ -22,13 +22,13 @@ from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.runtime.actors.messages import DTYPES, Layouts, is_count
-from diamond.runtime.actors.rounds.protocol import Contribute, Instruct
+from diamond.runtime.actors.rounds.protocol import Instruct, Instruction
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.data.compact import list_packed_layouts
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.federation.stages.exchanges import StageExchanges
+from diamond.runtime.federation.stages.exchanges import StageExchanges, Update
 
 BATCH, EXAMPLES = "batch", "held-out examples"
 
@@ -72,8 +72,8 @@ class Timetable(NamedTuple):
     """The posts of all stages, by the occasion that calls for them.
 
     Attributes:
-        start: Once after each start of training, site 0 sends the held-out examples to
-            the other stages of the first replica, which alone evaluates.
+        start: Once after each start of training, the first site of a replica that may
+            evaluate sends the held-out examples to its other stages.
         step: These are sent in each step, and include one batch for each replica.
         evaluation: These are sent in each evaluation.
     """
@@ -88,11 +88,14 @@ class Timetable(NamedTuple):
         return [x for route, forms in routes if recipient in route.to for x in forms]
 
 
-def plan_posts(job: StageJob, get_program: Callable[[int], StageProgram]) -> Timetable:
+def plan_posts(
+    job: StageJob, get_program: Callable[[int], StageProgram], has_own_data: bool
+) -> Timetable:
     """Derives the posts of a pipeline by tracing its first stage.
 
     All stages pass on arrays of the same shapes, so the other stages are traced only if
-    they own a parameter that later stages read too, or if there are replicas.
+    they own a parameter that later stages read too, or if there are replicas. With
+    `has_own_data`, each replica gets its batches from its first site, not from site 0.
     """
     first, sites = get_program(0), range(len(job.parts))
     context, passes = first.island.context, first.passes
@@ -112,22 +115,35 @@ def plan_posts(job: StageJob, get_program: Callable[[int], StageProgram]) -> Tim
         norm = _to_form(jax.eval_shape(passes.make_sums).loss)._replace(may_narrow=True)
         for site in sites:
             posts[Route(site, (*(x for x in sites if x != site),), step.NORM)] = [norm]
-    posts = _repeat_for_replicas(job, posts, _to_packed_form(shapes))
+    batch = _to_packed_form(shapes)
+    posts = _repeat_for_replicas(job, posts, batch, has_own_data=has_own_data)
     if not (num_held_out := count_held_out(job.session.data)):
         return Timetable({}, posts, {})
     examples = _to_packed_form(make_batch_shapes(shapes, num_held_out))
     start = {Route(0, (*sites[1:],), EXAMPLES): [examples]}
     evaluated = _plan_evaluation(first, len(sites), num_held_out)
+    if job.hosted.quorum:  # Any replica may be the one that evaluates.
+        start, evaluated = (_repeat_for_replicas(job, x) for x in (start, evaluated))
+        return Timetable(start, posts, evaluated)
     return Timetable(start, posts, _plan_means(job, get_program) | evaluated)
 
 
-def _repeat_for_replicas(job: StageJob, first: Posts, batch: Form) -> Posts:
-    """Returns a step's posts in all replicas, with the batch that site 0 sends each."""
+def _repeat_for_replicas(
+    job: StageJob,
+    first: Posts,
+    batch: Form | None = None,
+    *,
+    has_own_data: bool = False,
+) -> Posts:
+    """Returns the posts of the first replica for all, with any batch that each gets."""
     posts, num_stages = Posts(), len(job.parts)
     for start in range(0, job.hosted.num_hosts, num_stages):
         for (sender, to, topic), forms in first.items():
             posts[Route(start + sender, (*(start + x for x in to),), topic)] = forms
-        posts[Route(0, (*range(start or 1, start + num_stages),), BATCH)] = [batch]
+        if batch:
+            reader = start if has_own_data else 0
+            others = (x for x in range(start, start + num_stages) if x != reader)
+            posts[Route(reader, (*others,), BATCH)] = [batch]
     return posts
 
 
@@ -190,7 +206,7 @@ def _to_packed_form(shapes: BatchShapes) -> Form:
 
 
 class BatchForecast:
-    """Tracks the batch shards that site 0 sends to one replica ahead of need.
+    """Tracks the batch shards that are sent to one replica's stages ahead of need.
 
     Those are the rest of the round, so that no replica waits for the steps of site 0,
     and the shard that should begin the next round.
@@ -221,14 +237,26 @@ class Allowance:
 
     A delayed exchange goes on during later steps, but ends before the next one begins,
     so a site's contributions always come in the order of the steps.
+
+    Args:
+        timetable: The posts of all sites.
+        site: The site's index.
+        get_plan: Returns its stage's exchanges in a group of the given size.
+        num_replicas: The size of a complete group.
     """
 
-    def __init__(self, timetable: Timetable, site: int, plan: StageExchanges) -> None:
+    def __init__(
+        self,
+        timetable: Timetable,
+        site: int,
+        get_plan: Callable[[int], StageExchanges],
+        num_replicas: int,
+    ) -> None:
         self._timetable, self._site = timetable, site
-        self._exchanges, self._updates = plan, deque[Contribute]()
-        self._unanswered: Contribute | None = None
+        self._get_plan, self._updates = get_plan, deque[Update]()
+        self._unanswered: Update | None = None
         self._left: dict[Route, deque[Form]] = defaultdict(deque)
-        self._batches = BatchForecast(plan.num_replicas)
+        self._batches = BatchForecast(num_replicas)
         self._generation = 0
         self._lock = threading.Lock()
 
@@ -236,10 +264,10 @@ class Allowance:
         """Adds the site's posts under an instruction, or only those that it sends."""
         timetable, given = self._timetable, message.instruction
         self._generation = message.generation or 0
-        due = [timetable.start] * given.restores
+        due = [timetable.start] * (given.restores or given.catches_up)
         due += [timetable.evaluation] * given.evaluates
-        if not given.ends_run:
-            self._updates += self._exchanges.list_contributions(given.step)
+        if given.shard_ids:
+            self._updates += self._list_updates(given.step, given)
             count = {BATCH: len(self._batches.advance(given.shard_ids)[1])}
             due.append(
                 {r: x * count.get(r.topic, 1) for r, x in timetable.step.items()}
@@ -280,8 +308,8 @@ class Allowance:
         # A site that ran ahead would have its inputs combined with another batch's.
         if self._unanswered or not self._updates:
             raise ValueError("sent an update that no step calls for")
-        planned = self._unanswered = self._updates.popleft()
-        header = {**header, "attempt": planned.attempt}  # A pacer does not read it.
+        self._unanswered = self._updates.popleft()
+        planned = self._unanswered.message
         # As JSON, the tuples of the plan equal the lists in which they arrive.
         sent, due = (json.dumps(x, sort_keys=True) for x in (header, planned.header))
         if sent != due or layouts != planned.layouts:
@@ -290,4 +318,19 @@ class Allowance:
     def answer(self) -> Layouts | None:
         """Notes that results have come, and returns the layouts due, if any are."""
         planned, self._unanswered = self._unanswered, None
-        return self._exchanges.predict_results(planned) if planned else None
+        return planned.results if planned else None
+
+    def regroup(self, given: Instruction) -> bool:
+        """Begins any unanswered call anew in another group. Says if there was one."""
+        if (old := self._unanswered) is None:
+            return False
+        again = (x for x in self._list_updates(old.step, given) if x.call >= old.call)
+        later = (x for x in self._updates if x.step > old.step)
+        self._updates, self._unanswered = deque([*again, *later]), None
+        return True
+
+    def _list_updates(self, step: int, given: Instruction) -> list[Update]:
+        # A replica that is alone sends nothing, and so needs no plan.
+        if len(given.group) < 2:
+            return []
+        return self._get_plan(len(given.group)).list_updates(step, given.attempt)

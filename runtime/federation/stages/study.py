@@ -116,7 +116,7 @@ class StageStudy(BaseStudy):
         shard_shapes: The shapes of one replica's share of a batch.
         batch_bytes: The size of a whole batch, before it is packed.
         get_program: Returns the program of a stage, which is compiled on first use.
-        get_exchanges: Returns what a stage exchanges with its replicas.
+        quorum: Lets the other replicas go on without a lost one, if it is set.
         timetable: The posts between the stages.
     """
 
@@ -128,6 +128,7 @@ class StageStudy(BaseStudy):
         hosted, self.num_steps = job.hosted, session.scheme.train.steps
         self.num_stages, self.num_replicas = hosted.axis.size, hosted.num_replicas
         self.num_sites = hosted.num_hosts
+        self.quorum = hosted.quorum
         self.readers = list_readers(hosted)
         self.step_examples = session.step_examples // self.num_replicas
         self.shard_shapes = resize_batch(session.step_shapes, self.num_replicas, 1)
@@ -136,13 +137,14 @@ class StageStudy(BaseStudy):
         get_program = cache(partial(job.make_program, devices))
 
         @cache
-        def get_exchanges(stage: int) -> StageExchanges:
+        def get_exchanges(stage: int, size: int) -> StageExchanges:
             with wrap_value_errors():
-                return StageExchanges(get_program(stage), self.num_steps)
+                program = get_program(stage).resize(tuple(range(size)))
+                return StageExchanges(program, self.num_steps)
 
-        self.get_program, self.get_exchanges = get_program, get_exchanges
+        self.get_program, self._get_exchanges = get_program, get_exchanges
         with wrap_value_errors():
-            self.timetable: Timetable = plan_posts(job, get_program)
+            self.timetable: Timetable = plan_posts(job, get_program, self.has_own_data)
 
     @property
     def budget(self) -> EvaluationBudget:
@@ -156,7 +158,7 @@ class StageStudy(BaseStudy):
         self.description = self.description | {"evaluated": count}
         data = batches.open_planned_data(self.session.scheme, self.description, own)
         self.session = self.job.session = replace(self.session, data=data)
-        self.timetable = plan_posts(self.job, self.get_program)
+        self.timetable = plan_posts(self.job, self.get_program, self.has_own_data)
 
     @property
     def has_own_data(self) -> bool:
@@ -176,10 +178,21 @@ class StageStudy(BaseStudy):
         max_length = max(batches.MAX_BYTES // self.batch_bytes, 1)
         return self.job.ends_round(step) or (step + 1) % max_length == 0
 
+    def get_exchanges(self, stage: int, size: int | None = None) -> StageExchanges:
+        """Returns what a stage exchanges in a group of `size` replicas, or of all."""
+        return self._get_exchanges(stage, size or self.num_replicas)
+
+    def count_result_bytes(self, stage: int) -> int:
+        """Returns the size of the largest result of an exchange, in any group."""
+        least = self.quorum.members if self.quorum else self.num_replicas
+        sizes = range(max(least, 2), self.num_replicas + 1)
+        plans = (self.get_exchanges(stage, size) for size in sizes)
+        return max((plan.max_result_bytes for plan in plans), default=0)
+
     def make_allowance(self, site: int) -> Allowance:
         """Returns what a site may send and get before its first instruction."""
-        exchanges = self.get_exchanges(site % self.num_stages)
-        return Allowance(self.timetable, site, exchanges)
+        exchanges = partial(self.get_exchanges, site % self.num_stages)
+        return Allowance(self.timetable, site, exchanges, self.num_replicas)
 
     def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the scheme calls for an evaluation after `step` steps."""

@@ -21,6 +21,7 @@ from diamond.runtime.actors.rounds.protocol import (
     Instruction,
     Passed,
     Post,
+    Regroup,
     Rollback,
     RoundConfig,
     Train,
@@ -35,15 +36,26 @@ from diamond.runtime.training.schedule import TrainingSchedule
 STEPS, SAVE_EVERY = 11, 5
 
 
-def make_teams(controller, find_start, replicas=1, stages=2, every=1, **more):
+def make_teams(
+    controller, find_start, replicas=1, stages=2, every=1, least=None, **more
+):
     """Returns the coordinator, and the list to which it adds its events."""
 
     def ends_round(step):
         return (step + 1) % every == 0 or any(controller.find_due(step, step + 1))
 
     events = []
-    config = RoundConfig(replicas, replicas, num_stages=stages, is_paced=True, **more)
-    rounds = partial(RoundCoordinator, config, controller, ends_round, find_start)
+    config = RoundConfig(
+        replicas, least or replicas, num_stages=stages, is_paced=True, **more
+    )
+    rounds = partial(
+        RoundCoordinator,
+        config,
+        controller,
+        ends_round,
+        find_start,
+        can_catch_up=lambda team: True,
+    )
     return Teams(config, rounds, lambda name, **x: events.append((name, x))), events
 
 
@@ -137,7 +149,7 @@ def test_a_host_takes_only_the_posts_of_its_generation_in_any_order():
 class Pipelines:
     """Hosts whose state counts each shard, and whose links take turns at random."""
 
-    def __init__(self, replicas, stages, every):
+    def __init__(self, replicas, stages, every, least=None):
         self.replicas, self.stages, self.every = replicas, stages, every
         self.saved = defaultdict(dict)  # by step, then by host
         schedule = TrainingSchedule(STEPS, checkpoint_every=SAVE_EVERY)
@@ -147,6 +159,7 @@ class Pipelines:
             replicas,
             stages,
             every,
+            least,
             has_sites=True,
         )
         self.hosts, self.ended = {}, set()
@@ -214,7 +227,8 @@ class Pipelines:
         elif isinstance(message, Rollback):
             self.start(member)
         else:
-            own.unread[message.kind].append(message)
+            kind = "results" if isinstance(message, Regroup) else message.kind
+            own.unread[kind].append(message)
             while own.unread[own.awaited]:
                 own.awaited = own.life.send(own.unread[own.awaited].popleft())
         return True
@@ -257,3 +271,97 @@ def test_a_round_is_in_all_stages_or_in_none_whoever_is_lost(
         step = fields["step"] - 1
         assert fields["losses"] == [[step * replicas + x] for x in range(replicas)]
         assert fields["norms"] == [{SQUARED_NORM: [step * stages]}] * replicas
+
+
+class Quorate(Pipelines):
+    """Hosts that go on without a lost team, and check each exchange's members."""
+
+    def find_start(self):
+        return (max(self.saved, default=0),) * 2
+
+    def live(self, member, send):
+        rank, stage = divmod(member % (self.replicas * self.stages), self.stages)
+        is_last, done = stage == self.stages - 1, None
+        send(Ready())
+        while True:
+            train = yield "train"
+            given, step = train.instruction, train.instruction.step
+            # No step with an exchange may be left out.
+            assert done is None or (
+                done <= step and done // self.every == step // self.every
+            )
+            if given.saves:
+                self.saved[step] = True
+            if given.ends_run or given.catches_up:
+                done = step
+                send(End() if given.ends_run else Done([]))
+                continue
+            assert given.shard_ids[0] == step * self.replicas + rank
+            if stage:
+                yield "post"
+            host = rank * self.stages + stage
+            send(
+                Passed()
+                if is_last
+                else Post(host, (host + 1,), "a", (), "", train.generation)
+            )
+            batch, done = 0, step + 1
+            while done % self.every == 0 and len(given.group) > 1 and batch <= stage:
+                own = Contribution("all-gather", np.array([rank, stage, step, batch]))
+                send(encode_contributions([own], given.attempt, batch == stage))
+                if isinstance(answer := (yield "results"), Regroup):
+                    given, batch = answer.instruction, 0
+                    continue
+                rows = [[other, stage, step, batch] for other in given.group]
+                assert answer.arrays[0].tolist() == rows
+                batch += 1
+            send(Done([float(step * self.replicas + rank)] * is_last))
+
+
+@given(
+    seed=st.integers(0, 10**6),
+    replicas=st.integers(2, 4),
+    least=st.integers(1, 2),
+    stages=st.integers(2, 3),
+    every=st.sampled_from([1, 3, 7]),
+    kills=st.sets(st.integers(0, 500), max_size=8),
+    stop=st.none() | st.integers(0, 400),
+)
+@settings(max_examples=200, deadline=None)
+def test_a_quorum_trains_on_and_each_exchange_has_exactly_its_group(
+    seed, replicas, least, stages, every, kills, stop
+):
+    run, draw = Quorate(replicas, stages, every, least), random.Random(seed)
+    for member in range(replicas * stages):
+        run.start(member)
+    for turn in range(10**5):
+        if turn in kills:
+            run.kill(draw.choice([*run.hosts]))
+        if turn == stop:
+            run.teams.stop()
+            run.reply(run.teams.tick(0))
+        if not run.deliver_one(draw):
+            break
+    assert len(run.ended & run.hosts.keys()) >= stages
+    assert max(run.saved) == STEPS or stop is not None
+    for fields in (fields for name, fields in run.events if name == "met"):
+        first = (fields["step"] - 1) * replicas
+        assert fields["losses"] == [[first + rank] for rank in fields["replicas"]]
+
+
+def test_the_others_train_while_a_team_is_away_and_while_it_loads_its_state():
+    controller = RunController(TrainingSchedule(STEPS))
+    teams, events = make_teams(controller, lambda: (0, 0), 2, 2, 4, 1, has_sites=True)
+    for member in range(4):
+        teams.receive(member, Ready(), 0)
+    assert teams.remove_member(0, 0) == [(1, Rollback())]
+    for member in (4, 1):
+        assert teams.receive(member, Ready(), 0) == []
+    dealt = dict([pass_step(teams, 2, 3) for _ in range(4)][-1])
+    assert dealt[4].instruction.catches_up and not dealt[4].instruction.shard_ids
+    for _ in range(2):
+        pass_step(teams, 2, 3)
+    assert (teams.step, events[-1][1]["replicas"]) == (6, [1])
+    teams.receive(1, Done([]), 0)
+    (_, train), _ = teams.receive(4, Done([]), 0)
+    assert (train.instruction.shard_ids, train.instruction.group) == ((12, 14), (0, 1))

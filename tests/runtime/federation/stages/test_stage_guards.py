@@ -29,6 +29,7 @@ from diamond.runtime.actors.rounds.protocol import (
     Instruction,
     Passed,
     Post,
+    Regroup,
     Results,
     Rollback,
     RoundConfig,
@@ -50,6 +51,8 @@ from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.posts import Form, Route, Timetable
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import check_site_scheme
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.stages import write_scheme
 
 SHAPES = dict.fromkeys("xy", jax.ShapeDtypeStruct((4, 16), np.int32))
@@ -65,8 +68,8 @@ FORWARD, BACKWARD = (
     Post(0, (1,), "activations", VALUES),
     Post(1, (0,), "gradients", VALUES),
 )
-START = Instruction(shard_ids=(0,), restores=True)
-NEXT = Instruction(step=1, shard_ids=(1,))
+START = Instruction(group=(0,), shard_ids=(0,), restores=True)
+NEXT = Instruction(group=(0,), step=1, shard_ids=(1,))
 UPDATE = Contribute(0, True, (("all-gather", False, ()),), VALUES)
 GATHERED = Results([np.zeros((2, 3), np.float32)])
 REPLICAS = {"mesh": "site = 2; stage = 2", "more": "replicas over site { }"}
@@ -77,7 +80,7 @@ def make_tokens(vocabulary, seed=0):
     return {"x": tokens[:, :-1].astype(np.int32), "y": tokens[:, 1:].astype(np.int32)}
 
 
-def make_study(num_replicas=1, every=1, batch_bytes=512):
+def make_study(num_replicas=1, every=1, batch_bytes=512, quorum=None):
     """Returns what the guards read of a study of two stages and four steps.
 
     Any replicas exchange `UPDATE` twice in each step.
@@ -91,9 +94,14 @@ def make_study(num_replicas=1, every=1, batch_bytes=512):
     )
     study = SimpleNamespace(
         session=SimpleNamespace(scheme=SimpleNamespace(train=train), data=None),
-        job=SimpleNamespace(read_shard=lambda index: make_tokens(99, index)),
+        job=None,
+        ends_round=None,
+        read_shard=lambda index: make_tokens(99, index),
+        has_own_data=False,
+        quorum=quorum,
+        list_replicas=lambda stage: range(stage, 2 * num_replicas, 2),
         timetable=Timetable({}, STEP, {}),
-        get_exchanges=lambda stage: StageExchanges(program, 4),
+        get_exchanges=lambda stage, size=None: StageExchanges(program, 4),
         shard_shapes=SHAPES,
         batch_bytes=batch_bytes,
         num_stages=2,
@@ -105,7 +113,10 @@ def make_study(num_replicas=1, every=1, batch_bytes=512):
         find_round_end=lambda step: min(step - step % every + every, 4),
         get_program=MagicMock(),
         make_round_config=lambda _: RoundConfig(
-            num_replicas, num_replicas, num_stages=2, is_paced=True
+            num_replicas,
+            quorum.members if quorum else num_replicas,
+            num_stages=2,
+            is_paced=True,
         ),
         digest="",
         start_sketch=[],
@@ -249,14 +260,17 @@ def test_a_site_refuses_the_last_of_these_messages(messages):
         receive_at_last_stage(messages)
 
 
-SECOND_SHARD = Train(replace(START, shard_ids=(1,)))
+BOTH = replace(START, group=(0, 1))
+SECOND_SHARD = Train(replace(BOTH, shard_ids=(1,)))
 
 
 @pytest.mark.parametrize(
     "messages",
     [
-        [Train(START)],
-        [Train(replace(START, shard_ids=(3,)))],
+        [Train(BOTH)],
+        [Train(replace(BOTH, shard_ids=(3,)))],
+        [Train(replace(BOTH, shard_ids=(1,), group=(1,)))],
+        [SECOND_SHARD, UPDATE, Regroup(BOTH)],
         [SECOND_SHARD, GATHERED],
         [SECOND_SHARD, UPDATE, Results(VALUES)],
         [SECOND_SHARD, UPDATE, GATHERED, GATHERED],
@@ -296,12 +310,14 @@ def test_a_site_repeats_an_evaluation_that_a_loss_has_cut_short():
 class Coordinator:
     """A `StageTransport` with ready sites, whose messages a test supplies."""
 
-    def __init__(self, saved=(), held=((), ())):
+    def __init__(self, saved=(), held=((), ()), quorum=None):
         self.guests, self.events = [Guest(0, x) for x in range(len(held))], deque()
         self.record, self.num_queued, self.time = Record(saved=[*saved]), 0, 0.0
         reception = SimpleNamespace(
             record=self.record,
             hub=SimpleNamespace(
+                hold=lambda connection: None,
+                get_absence=lambda connection: 0.0,
                 count_queued=lambda connection: self.num_queued,
                 is_stalled=lambda connection, since, patience: (
                     self.time > max(since, self.moved_at) + patience
@@ -315,10 +331,11 @@ class Coordinator:
         self.moved_at, self.notes = 0.0, []
         reception.note = self.notes.append
         reception.drop_if_hung = partial(Reception.drop_if_hung, reception)
-        study = make_study(len(held) // 2)
+        study = make_study(len(held) // 2, quorum=quorum)
         self.transport = transport.StageTransport(
             study, reception, len(held), patience=9
         )
+        self.transport.make_coordinator(RunController(TrainingSchedule(4)), print)
         self.transport.now = lambda: self.time
         for guest, steps in zip(self.guests, held, strict=True):
             self.events.append((guest, SiteReady([*steps], "", [1.0, 1.0], [])))
@@ -353,7 +370,7 @@ def test_the_coordinator_takes_only_a_steps_posts_from_their_sender():
 
 
 def test_the_coordinator_takes_only_a_steps_updates_and_one_at_a_time():
-    coordinator = Coordinator(held=[()] * 4).instruct(START)
+    coordinator = Coordinator(held=[()] * 4).instruct(BOTH)
     for site, change in enumerate(
         [{"ops": (("all-reduce", False, ()),)}, {"arrays": GATHERED.arrays}]
     ):
@@ -413,9 +430,18 @@ def test_a_run_resumes_from_the_newest_step_that_all_sites_have():
     coordinator = Coordinator([old, new], ([old, new], [old, [4, "b"]]))
     assert coordinator.transport.find_start() == (2, 2)
     coordinator.transport.find_holders([0], 2)
+    coordinator.instruct(replace(START, step=2, shard_ids=(2,)))
+    for site, message in (
+        (0, FORWARD),
+        (0, FORWARD),
+        (1, Passed()),
+        (1, SiteDone(loss=1.0)),
+        (0, SiteDone(loss=None)),
+    ):
+        coordinator.hear(site, message)
     coordinator.instruct(Instruction(step=3, shard_ids=(3,), saves=True))
     assert (coordinator.hear(0, Saved(3)), coordinator.record.saved) == (None, [old])
-    assert coordinator.hear(1, Saved(3)) == (1, Saved(3))
+    assert coordinator.hear(1, Saved(3)) == (0, Saved(3))
     assert [step for step, _ in coordinator.record.saved] == [2, 3]
     assert "checkpoint of step 4" in Coordinator([old, new], ([new], [])).reasons[1]
 
