@@ -52,13 +52,17 @@ def check_cuts(scheme: Scheme) -> Iterator[Finding]:
         strategy = f"`pipeline over {axis.name}`"
         if pipeline.blocks:
             cuts = itertools.accumulate(pipeline.blocks[:-1])
-            if cut := next((cut for cut in cuts if cut % every), None):
+            # There is no bottleneck before the first block, or after the last one.
+            wide = (x for x in cuts if x % every or x in (0, model.layers))
+            if (cut := next(wide, None)) is not None:
                 yield Finding(
                     "D159",
                     f"{strategy} cuts the model after {format_count(cut, 'block')}, "
                     "where it has no `bottleneck`",
                     ("parallelism", axis.name, "blocks"),
-                    expected=f"a multiple of {every} for each stage but the last",
+                    expected=f"a multiple of {every} for each stage but the last"
+                    if cut % every
+                    else "at least one block for each stage",
                     help="change `blocks`, or remove it for the most even cut",
                     labels=(((*_PATH, "every"), "the blocks of a segment"),),
                 )

@@ -154,7 +154,7 @@ def _compute_loss(
     necks, anchor = parts.bottlenecks, x
     aux_losses, new_vars = [], {}
     for depth, (first_row, offset) in enumerate(places):
-        is_cut = depth > 0 and offset == 0
+        is_cut = first_row > 0 and offset == 0
         if necks and depth > 0 and depth % necks.every == 0:
             # Only the narrow tensor crosses, and a bottleneck within a chunk is exact.
             index = np.int32(depth // necks.every - 1)
@@ -168,6 +168,8 @@ def _compute_loss(
             block, own, x, batch, SimpleNamespace(index=depth, variables=end_vars)
         )
         aux_losses.append(0 if aux_loss is None else aux_loss)
+    if not stage_blocks[-1]:  # The head has a stage to itself.
+        x = cross(x)
     metrics, new_variables = parts.head_loss(ends, end_vars, x, batch)
     if block_vars:
         rows = [

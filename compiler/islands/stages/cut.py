@@ -52,21 +52,18 @@ class StagePart(NamedTuple):
     """What one stage computes and holds.
 
     Attributes:
-        blocks: The indices of its blocks in the model.
+        blocks: The indices of its blocks in the model. An outer stage may have none.
+        is_first: Whether the embedding precedes them.
         is_last: Whether the head follows them.
         paths: The `/`-joined paths of its parameters.
         borrowed: Those among them that an earlier stage owns.
     """
 
     blocks: range
+    is_first: bool
     is_last: bool
     paths: frozenset[str] = frozenset()
     borrowed: frozenset[str] = frozenset()
-
-    @property
-    def is_first(self) -> bool:
-        """Whether the embedding precedes the blocks."""
-        return self.blocks.start == 0
 
     def select(self, params: Params) -> Params:
         """Returns this stage's entries of a tree like the whole model's parameters."""
@@ -165,8 +162,9 @@ def cut_model(
         counts = _count_blocks(hosted, train, shapes, train_batch)
         stops = list(itertools.accumulate(counts))
         parts = []
-        for count, stop in zip(counts, stops, strict=True):
-            part = StagePart(range(stop - count, stop), is_last=stop == stops[-1])
+        for stage, stop in enumerate(stops):
+            blocks = range(stop - counts[stage], stop)
+            part = StagePart(blocks, stage == 0, stage == len(stops) - 1)
             paths = _find_read(train, part, shapes, train_batch)
             paths |= _find_read(measure, part, shapes, batch)
             parts.append(part._replace(paths=paths))
@@ -176,7 +174,13 @@ def cut_model(
             f"the model must be cut between its `blocks`, but {error.reason}; support "
             "for this is not built yet: use the mesh engine"
         ) from None
-    return _assign_unread(parts, set(flatten_mapping(task.abstract_params(), sep="/")))
+    cut = _assign_unread(parts, set(flatten_mapping(task.abstract_params(), sep="/")))
+    if empty := [stage for stage, part in enumerate(cut) if not part.paths]:
+        raise ValueError(
+            f"stage {empty[0]} of `{hosted.axis.name}` would hold no parameter: give "
+            "it a block in `blocks`"
+        )
+    return cut
 
 
 def find_holders(parts: Sequence[StagePart]) -> dict[str, list[int]]:
@@ -237,7 +241,7 @@ def _count_blocks(
     """Returns the number of blocks of each stage."""
     num_blocks = function.num_blocks
     counts = count_stage_blocks(hosted.scheme, num_blocks)
-    if sum(counts) != num_blocks or min(counts) < 1:
+    if sum(counts) != num_blocks or (min(counts) < 1 and not hosted.pipeline.blocks):
         raise ValueError(
             f"the model's {num_blocks} blocks cannot be cut into {list(counts)} for "
             f"the stages of `{hosted.axis.name}`: each needs at least one, and "
@@ -251,7 +255,8 @@ def _count_blocks(
         work = count_work(_trace_live(section, shapes, x, batch)[0])
         return work.product_flops + work.elements
 
-    head = count_flops(functools.partial(function, StagePart(range(1, 1), True)))
+    only_head = StagePart(range(0), is_first=False, is_last=True)
+    head = count_flops(functools.partial(function, only_head))
     block = count_flops(lambda p, *rest: function.apply_block(p, 0, *rest))
     bottleneck = get_bottleneck(hosted.scheme)
     return balance_blocks(counts, head / block, bottleneck.every if bottleneck else 1)

@@ -50,7 +50,8 @@ def find_idle_shares(
         totals[part] += weight
     busy = np.zeros((table.num_ticks, table.num_stages))
     for tick, stage, part, weight in runs:
-        busy[tick, stage] += costs.get(part, 0.0) * weight / totals[part]
+        # The total is 0 if only a stage without blocks runs that part.
+        busy[tick, stage] += costs.get(part, 0.0) * weight / (totals[part] or 1)
     shares = 1 - busy.sum(axis=0) / busy.max(axis=1).sum()
     return tuple(shares.round(12).tolist())
 

@@ -393,8 +393,11 @@ class Stage:
             return aux_loss, own, x, anchor
 
         def skip(block: Any, *unchanged: Any) -> Any:
-            # Every stage has a first block, whose auxiliary loss shows the type.
-            return jax.tree.map(jnp.zeros_like, aux_losses[0]), *unchanged
+            # The first row's auxiliary loss shows the type. In a stage without blocks,
+            # even that row is skipped.
+            apply_first = functools.partial(apply_block, 0)
+            like, *_ = aux_losses or jax.eval_shape(apply_first, block, *unchanged)
+            return jax.tree.map(jnp.zeros_like, like), *unchanged
 
         anchor = None
         for row in range(num_rows):

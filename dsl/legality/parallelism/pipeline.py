@@ -74,7 +74,7 @@ def check_depth(
             labels=(*labels, label_size(axis, "stages")),
             is_unbuilt=num_blocks > num_chunks,
         )
-    elif num_blocks < axis.size:
+    elif num_blocks < axis.size and not pipeline.blocks:
         yield Finding(
             "D101",
             f"{depth} cannot be spread over {axis.size} stages",
@@ -96,6 +96,14 @@ def check_listed_blocks(scheme: Scheme) -> Iterator[Finding]:
                 "chunks all have the same number of blocks",
                 path,
                 help="remove `blocks`, or remove `schedule` and `chunks`",
+            )
+        elif 0 in pipeline.blocks[1:-1]:
+            yield Finding(
+                "D101",
+                "`blocks` leaves a stage in the middle with nothing to compute",
+                path,
+                expected="0 only for the first or the last stage",
+                help="give that stage a block, or use fewer stages",
             )
         elif pipeline.blocks and len(pipeline.blocks) != axis.size:
             yield Finding(

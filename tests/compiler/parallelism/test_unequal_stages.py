@@ -75,6 +75,7 @@ def test_the_scheme_tells_which_block_each_saved_row_holds():
 
 def test_a_shallow_stage_waits_for_a_deep_one():
     # The three ticks take 1, 3 and 3, in which the stages work for 6 and for 2.
+    assert find_idle_shares(gpipe(2, 2), {"B": 8.0}, stage_blocks=(0, 4)) == (1, 0)
     shares = find_idle_shares(gpipe(2, 2), {"B": 8.0}, stage_blocks=(3, 1))
     assert shares == pytest.approx((1 / 7, 5 / 7))
 

@@ -34,6 +34,7 @@ def make_scheme(layers, stages, every=None, **settings):
         (make_scheme(30, 4, every=3), (9, 9, 6, 6)),
         (make_scheme(7, 2, every=2), (4, 3)),
         (make_scheme(6, 2, blocks=[1, 5]), (1, 5)),
+        (make_scheme(1, 3, blocks=[0, 1, 0]), (0, 1, 0)),
         (make_scheme(6, 1, blocks=[1, 5]), (6,)),
     ],
 )
@@ -54,6 +55,9 @@ def test_the_cut_is_the_listed_one_or_the_most_even(scheme, expected):
             "`schedule = interleaved`",
         ),
         (make_scheme(6, 2, every=2, blocks=[3, 3]), "D159", "after 3 blocks"),
+        (make_scheme(4, 3, blocks=[2, 0, 2]), "D101", "nothing to compute"),
+        (make_scheme(4, 2, every=2, blocks=[0, 4]), "D159", "after 0 blocks"),
+        (make_scheme(4, 2, every=2, blocks=[4, 0]), "D159", "after 4 blocks"),
         (make_scheme(6, 3, every=3), "D159", "only 1 bottleneck"),
     ],
 )
@@ -67,5 +71,5 @@ def test_blocks_are_written_only_if_they_are_set():
     assert "blocks" not in emit_scheme(make_scheme(4, 2))
     listed = make_scheme(4, 2, blocks=[2, 2])
     assert diagnose(Source("a.diamond", emit_scheme(listed)))[0] == listed
-    with pytest.raises(ValueError, match="at least 1"):
-        Pipeline(blocks=(4, 0))
+    with pytest.raises(ValueError, match="at least 0"):
+        Pipeline(blocks=(5, -1))
