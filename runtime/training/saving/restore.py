@@ -56,7 +56,7 @@ def restore(
         return place.read(store, step, {})
     saved = place.list_saved(store, step)
     misfits = mismatches.find_mismatches(saved, place.abstract)
-    paths = {get_state_prefix(x) for x in misfits if x.startswith(_RESETTABLE_PREFIXES)}
+    paths = find_restarted(misfits)
     # A counter comes or goes with an optax schedule, and a new one starts at this step.
     counters = {name for name in misfits if name.endswith("/count")}
     given: Arrays = dict.fromkeys(counters)
@@ -74,6 +74,11 @@ def restore(
     # would pull the trained model back towards them. So it is computed again from the
     # restored parameters.
     return place.restart(place.read(store, step, given), paths)
+
+
+def find_restarted(misfits: set[str]) -> set[str]:
+    """Returns the subtrees of a state that begin anew if these arrays do not fit."""
+    return {get_state_prefix(x) for x in misfits if x.startswith(_RESETTABLE_PREFIXES)}
 
 
 class Place:
