@@ -94,7 +94,8 @@ ROOMS = {
         "cli",
     ),
     "runtime/federation": (
-        *("network", "protocol", "record", "changes", "results", "robust"),
+        *("network", "parcel_protocol", "cuts"),
+        *("protocol", "record", "changes", "results", "robust"),
         *("summaries", "base_copies", "pieces", "backlog", "relay", "link_bytes"),
         *("study", "inputs", "growth", "model_store", "branches", "expectations"),
         *("model_transfer", "masks", "stages", "disclosure", "site", "coordinator"),

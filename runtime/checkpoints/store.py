@@ -128,9 +128,9 @@ class CheckpointStore(CheckpointReader):
                 if not self._is_complete(step):
                     _discard_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    self._quarantine(step, f"{path}: {files.NOT_A_DIRECTORY}")
+                    self.quarantine(step, f"{path}: {files.NOT_A_DIRECTORY}")
         try:
-            return self._find_latest_intact(self._quarantine)
+            return self._find_latest_intact(self.quarantine)
         except frozen.CorruptFrozenError:
             raise
         except RunError as error:
@@ -308,6 +308,17 @@ class CheckpointStore(CheckpointReader):
                 if later_step > step:
                     _discard_step(self.path(later_step))
 
+    def discard(self, step: int) -> None:
+        """Deletes one step."""
+        with wrap_io_errors(f"{self.directory} cannot be used"):
+            _discard_step(self.path(step))
+
+    def discard_incomplete(self) -> None:
+        """Deletes what failed saves have left."""
+        with wrap_io_errors(f"{self.directory} cannot be used"):
+            for step in set(self._iter_steps()).difference(self.all_steps()):
+                self.discard(step)
+
     def _rotate(self, step: int, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""
         for old_step in self.all_steps()[:-MAX_TO_KEEP]:
@@ -353,7 +364,7 @@ class CheckpointStore(CheckpointReader):
                 names.add(frozen.read_reference(manifest.read_manifest(path)).directory)
         return sorted(names - {""})
 
-    def _quarantine(self, step: int, reason: str) -> None:
+    def quarantine(self, step: int, reason: str) -> None:
         """Renames a corrupt step so that it is ignored but can still be inspected."""
         path = self.path(step)
         renamed = path.with_suffix(".damaged")

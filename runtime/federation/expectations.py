@@ -62,7 +62,7 @@ def _is_float(value: Any) -> bool:
     return type(value) is float
 
 
-def _is_saved(value: Any) -> bool:
+def is_saved(value: Any) -> bool:
     """Returns whether a value is a short list of pairs, such as `[step, history]`."""
     return (
         type(value) is list
@@ -95,8 +95,8 @@ def _are_digests(value: Any) -> bool:
 EXPECT_READY = Expected(
     SiteReady.kind,
     {
-        "saved": _is_saved,
-        "held": _is_saved,
+        "saved": is_saved,
+        "held": is_saved,
         "digest": accept_any,
         "start": _is_sketch,
         "base": _are_digests,

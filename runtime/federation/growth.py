@@ -16,6 +16,7 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.changes import ADDED, must_restart
+from diamond.runtime.federation.cuts import recut_meta
 from diamond.runtime.federation.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.study import BaseStudy
@@ -42,7 +43,7 @@ def plan_served_start(
         return Start(None, {}, study.meta, [], run_dir)
     step, _ = record.saved[-1]
     scheme = identity.read_saved_scheme(study.meta, run_dir)
-    saved = resize_meta(record.find_meta(step), scheme, run_dir)
+    saved = resize_meta(recut_meta(record.find_meta(step), study.meta), scheme, run_dir)
     # A checkpoint sorts its settings, so this lists the changes in the sites' order.
     saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
     if not study.session.regime.has_gradients:  # Sums would not add up across a change.

@@ -21,6 +21,7 @@ from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.checkpoints.store import AllCorruptError
 from diamond.runtime.data.dataset import CONTENTS_KEY
+from diamond.runtime.federation.cuts import is_recut, recut_meta
 from diamond.runtime.federation.growth import check_changes, resize_meta
 from diamond.runtime.federation.study import Study
 from diamond.runtime.storage.run_layout import (
@@ -89,6 +90,7 @@ class SiteStore:
             step = store.recover()
         saved, changes = store.read_meta(step), []
         if step is not None:
+            saved = recut_meta(saved, store.meta)
             saved = resize_meta(saved, self._scheme, store.run.path)
             fields = saved.get("fields", {})
             updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
@@ -116,8 +118,12 @@ class SiteStore:
         return Start(step, saved, store.meta, changes, store.run.path)
 
     def list_histories(self) -> list[list[Any]]:
-        """Returns `[step, history]` for each checkpoint."""
-        return self.checkpoints.list_metadata(HISTORY)
+        """Returns `[step, history]` for each checkpoint, except of another cut."""
+        return [
+            [step, history]
+            for step, history in self.checkpoints.list_metadata(HISTORY)
+            if not is_recut(self.checkpoints.metadata(step), self._store.meta)
+        ]
 
     def restore(self, step: int, *, skips_exchanges: bool = False) -> State:
         """Returns the state of a saved step, or the initial one for step 0.
@@ -138,6 +144,14 @@ class SiteStore:
         self.checkpoints.discard_after(step)
         is_due = is_archive_due(self.checkpoints.all_steps(), step, every)
         self._write(state, history, is_common, is_due)
+
+    def adopt(self, state: State, history: str, best_step: int | None) -> None:
+        """Saves a state that has come from elsewhere.
+
+        Later checkpoints stay, since the run may yet start from one of them.
+        """
+        self.checkpoints.best_step = best_step
+        self._write(state, history, is_common=False)
 
     def _write(
         self, state: State, history: str | None, is_common: bool, is_due: bool = False

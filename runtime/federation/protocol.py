@@ -26,8 +26,8 @@ site that connects again goes straight from Hello to SiteReady. Finish may come 
 time after SiteReady, and a site may end with Fail at any time.
 
 If the sites are the stages of a pipeline, the steps follow `actors/rounds/pacer.py`.
-After HasModel, the coordinator then sends SendPart for each part of the site's stage,
-the site answers each with Model, and Bye comes once the whole model is saved.
+Their checkpoints travel as `parcel_protocol.py` describes. So does each stage of the
+final model after HasModel, and Bye comes once the whole model is saved.
 
 Each end decodes what arrives in one place: a site in `site/meter.py`, and the
 coordinator in `coordinator/reception.py`. That ensures the declared types. Whether the
@@ -66,6 +66,7 @@ from diamond.runtime.failures import (
     RunInterruptedError,
     SetupError,
 )
+from diamond.runtime.federation import parcel_protocol
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.hub.pretrained.digests import UnequalBaseError
 
@@ -333,12 +334,6 @@ class SendModel(Message, kind="send model"):
     """Either end asks the other for the final model."""
 
 
-class SendPart(Message, kind="send part"):
-    """The coordinator asks a stage of a pipeline for one part of the final model."""
-
-    index: int
-
-
 class Model(Message, kind="model"):
     """Either end sends the final model. A site appends its preprocessing as bytes."""
 
@@ -365,9 +360,10 @@ FROM_SITE = _BOTH_WAYS | index_kinds(
     *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
     *(Measured, Contribute, Passed),
 )
+FROM_SITE |= parcel_protocol.FROM_SITE
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
-TO_SITE = _BOTH_WAYS | TO_MEMBER
-TO_SITE |= index_kinds(Offer, FilePart, Gathered, Lap, Means, Finish, SendPart, Bye)
+TO_SITE = _BOTH_WAYS | TO_MEMBER | parcel_protocol.TO_SITE
+TO_SITE |= index_kinds(Offer, FilePart, Gathered, Lap, Means, Finish, Bye)
 
 
 class PolicyError(SetupError):

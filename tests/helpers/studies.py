@@ -19,6 +19,7 @@ from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.site import join
+from diamond.runtime.federation.stages.model_writer import ModelWriter
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
@@ -127,7 +128,8 @@ class Consortium:
         for name in ("save", "restore", "update_scheme"):
             method = getattr(model_store.ModelStore, name)
             monkeypatch.setattr(model_store.ModelStore, name, _locked(method, lock))
-        for name in ("save", "restore"):
+        monkeypatch.setattr(ModelWriter, "save", _locked(ModelWriter.save, lock))
+        for name in ("save", "restore", "adopt"):
             method = getattr(model_store.SiteStore, name)
             monkeypatch.setattr(model_store.SiteStore, name, _locked(method, lock))
 

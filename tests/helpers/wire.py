@@ -19,7 +19,15 @@ _SCHEME = '"kind": "scheme", "text": "...", "run": "5f", "format": 4, "restarts"
 _POST = '{"kind": "post", "sender": 0, "to": [1, 2], "topic": "batch", "generation": 3}'
 _ASSIGN = '{"kind": "assign", "host": 1}'
 
+_PARCEL_PIECES = (
+    '{"kind": "parcel piece", "token": 7}',
+    '{"kind": "receipt", "token": 7}',
+    '{"kind": "cancel", "token": 7, "lacks_consent": false}',
+)
 FROM_SITE = (
+    *_PARCEL_PIECES,
+    '{"kind": "parcel", "token": 7, "lacks": [], "inputs": 0}',
+    '{"kind": "stored", "token": 7, "saved": [[2, "a"]]}',
     '{"kind": "hello", "version": "0.3.0"}',
     '{"kind": "fetch", "name": "graph.json", "start": 0, "token": ""}',
     '{"kind": "scan", "value": [["a"], []], "mark": ""}',
@@ -71,7 +79,11 @@ TO_SITE = (
     '{"kind": "lap", "from": [7, "a"], "to": 10, "history": "a", "reports": true}',
     '{"kind": "means", "step": 8, "group": [0, 1]}',
     _POST,
-    '{"kind": "send part", "index": 0}',
+    *_PARCEL_PIECES,
+    '{"kind": "ask parcel", "token": 7, "step": 2, "history": "a", "purpose": "copy", '
+    '"has_inputs": false, "start": 0}',
+    '{"kind": "offer parcel", "token": 7, "step": 2, "history": "a", "lacks": [], '
+    '"replica": 0, "kept_step": null}',
     '{"steps": 2, "loss": 0.5, "metrics": {"loss": 0.5}, "steps_per_second": 9.5, '
     '"best_step": null, "evaluations": [[2, {"loss": 0.5}]], "kind": "finish", '
     '"history": "a"}',

@@ -1,6 +1,6 @@
 """Ends a served run: the coordinator obtains the final model, and lets the sites go.
 
-The coordinator does not train, and has no copy of the model until the end. It tells
+The coordinator does not train, and so lacks the final model at the end. It tells
 each site the result, and the site says whether it has saved the final step. The model
 is then fetched from those that have, also if `diamondc serve` is started again on the
 finished run. `final_model.py` says which arrays come from whom.
@@ -19,6 +19,7 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import Expected
+from diamond.runtime.federation.parcel_protocol import ParcelMessage
 from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
@@ -60,7 +61,7 @@ class Handover:
         patience: float,
     ) -> None:
         self._study, self.reception = study, reception
-        self._should_stop, self._patience = should_stop, patience
+        self._should_stop, self.patience = should_stop, patience
         self._record = record = reception.record
         assert record.result is not None
         self.step = get_model_step(record.result)
@@ -78,6 +79,8 @@ class Handover:
         self,
         collect: Callable[[], None],
         read: Callable[[], Sequence[Array]] | None = None,
+        *,
+        awaits_absent: bool = True,
     ) -> None:
         """Obtains the model, and serves until every site has left with what it needs.
 
@@ -89,9 +92,11 @@ class Handover:
             read: Returns the saved model, if the sites are whole replicas. Such a site
                 may lack the model, because it was slow, disconnected or invited later.
                 It may also decline to send it, and a revoked one is not waited for.
+            awaits_absent: Whether to wait for sites that the model does not need.
         """
         record, reception = self._record, self.reception
         self._are_replicas = read is not None
+        self._awaits_absent = awaits_absent
         # No step is at stake any more, and an upload also goes on in a new connection.
         reception.hub.end_holds()
         if away := self._list_missing() - {x.site for x in reception.list_ready()}:
@@ -113,7 +118,7 @@ class Handover:
                     else:
                         self._refused.add(guest.site)
                         reception.send(guest, protocol.Decline())
-                self._receive(range(self._study.num_sites))
+                self.receive(range(self._study.num_sites))
         if read and record.has_model and (left := sorted(self._list_missing())):
             names = reception.label(*left)
             reception.note(
@@ -121,41 +126,39 @@ class Handover:
             )
 
     def fetch(
-        self, sites: Collection[int], layouts: Layouts, part: int | None = None
+        self, sites: Collection[int], layouts: Layouts
     ) -> tuple[int, Sequence[Array]]:
-        """Returns one of `sites` with its model, or with a `part` of its stage.
+        """Returns one of `sites` with its whole model.
 
         If that site is lost or declines, the next one that is there is asked.
         """
         reception = self.reception
         while True:
             guest, offer = self._await_holder(sites)
-            # JSON on the model's inputs comes with each whole model, or with the first
-            # part of site 0. The site has announced its size.
-            has_inputs = part is None or part == guest.site == 0
-            inputs: Layouts = [("uint8", (offer.inputs,))] if has_inputs else []
+            # JSON on the model's inputs comes with it. The site has announced its size.
+            inputs: Layouts = [("uint8", (offer.inputs,))]
             upload = Expected(protocol.Model.kind, {}, layouts + inputs)
-            declines = [Expected(protocol.Decline.kind)] * self._are_replicas
-            guest.owed.expect_one_of(upload, *declines)
+            guest.owed.expect_one_of(upload, Expected(protocol.Decline.kind))
             # All replicas have the same model, so any can complete another's upload.
-            name = "model" if part is None else f"model-{guest.site}-{part}"
-            reception.hub.expect(guest.connection, upload.kind, name)
+            reception.hub.expect(guest.connection, upload.kind, "model")
             label = reception.label(guest.site)
-            if not part:
-                reception.note(f"fetching the model from site {label}")
-            request = protocol.SendModel() if part is None else protocol.SendPart(part)
-            reception.send(guest, request)
+            reception.note(f"fetching the model from site {label}")
+            reception.send(guest, protocol.SendModel())
             answer = None
             while answer is None and guest.connection in reception.guests:
-                answer = self._receive(sites)
+                answer = self.receive(sites)
                 if self._waiting.pop(guest.connection, None):
                     reception.drop(guest, "asked for the model that it was to send")
             if isinstance(answer, protocol.Decline):
                 reception.note(f"site {label} may not send the model; {SEE_ITS_OUTPUT}")
                 reception.dismiss(guest)
-            elif answer and (not has_inputs or self._keep_inputs(guest, answer)):
+            elif answer and self._keep_inputs(guest, answer):
                 self._waiting[guest.connection] = guest, offer
                 return guest.site, answer.arrays[: len(layouts)]
+
+    def list_holders(self) -> list[Guest]:
+        """Returns the stages that have the result, and wait to be asked or let go."""
+        return [guest for guest, _ in self._waiting.values() if not guest.dropped_for]
 
     def read_inputs(self) -> dict[str, Any]:
         """Returns how to prepare the model's inputs, as most of its senders have it."""
@@ -180,6 +183,8 @@ class Handover:
         """Returns the sites that have yet to leave in order."""
         hub, stages = self.reception.hub, {*range(self._study.num_sites)}
         sites = hub.list_sites() if self._are_replicas else stages
+        if not self._awaits_absent:
+            sites = {guest.site for guest in self.reception.list_ready()}
         return sites - {*self._record.served, *self._refused}
 
     def _await_holder(self, sites: Collection[int]) -> tuple[Guest, protocol.HasModel]:
@@ -190,9 +195,13 @@ class Handover:
                     return self._waiting.pop(guest.connection)
             if self._list_missing() <= {x.site for x, _ in self._waiting.values()}:
                 raise _NoSupplierError
-            self._receive(sites)
+            self.receive(sites)
 
-    def _receive(self, needed: Collection[int]) -> Message | None:
+    def receive(
+        self,
+        needed: Collection[int],
+        take_parcel: Callable[[Guest, ParcelMessage], None] | None = None,
+    ) -> Message | None:
         """Handles one event while any of some sites is `needed`.
 
         Returns:
@@ -206,7 +215,7 @@ class Handover:
             is_watched = self._are_replicas or guest.saved is not None
             if is_watched and guest.connection not in self._waiting:
                 asked_at = self._asked_at.setdefault(guest.connection, now)
-                reception.drop_if_hung(guest, asked_at, self._patience)
+                reception.drop_if_hung(guest, asked_at, self.patience)
         if self._should_stop() or now > self._last_seen + AWAY_SECONDS:
             raise _StoppedError
         for guest in reception.list_ready():
@@ -229,6 +238,8 @@ class Handover:
                 self._waiting[guest.connection] = guest, content
             case protocol.Model() | protocol.Decline():
                 return content
+            case ParcelMessage() if take_parcel:
+                take_parcel(guest, content)
             case str(reason):
                 self._waiting.pop(guest.connection, None)
                 if guest.site not in self._record.served:

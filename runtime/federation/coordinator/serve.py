@@ -1,6 +1,6 @@
 """Runs `diamondc serve`, the coordinator of sites that share no files.
 
-The coordinator has no data, and no checkpoint but the final model. It learns the shapes
+The coordinator has no data, and leaves all training to the sites. It learns the shapes
 of the data from the sites, and plans the scheme for those shapes as they do. The result
 is called the *study*. The coordinator then leads the sites through the rounds. What it
 does differently if they are the stages of a pipeline is in `serving.py`.
@@ -292,6 +292,7 @@ def _open_record(
         record.format = record.format if record.saved else FORMAT_VERSION
         return record, None
     study = _plan(serving, record, options, progress)
+    serving.recut(study, record, options.may_change, progress.note)
     if refits:
         plan_served_start(study, record, run.path, options.may_change, progress.note)
         record.restart()
@@ -344,16 +345,19 @@ def _train(
             raise _make_interruption(record, signals[0])
         return bool(signals) or transport.leaver is not None
 
-    with Journal(
-        run,
-        scheme,
-        study.session.step_examples,
-        progress,
-        resume_step=max(saved_steps, default=0),
-        callback=options.log,
-        rate_at=study.session.make_rate_reader(),
-        hosted=serving.hosted,
-    ) as journal:
+    with (
+        transport.closing(lambda: len(signals) > 1),
+        Journal(
+            run,
+            scheme,
+            study.session.step_examples,
+            progress,
+            resume_step=max(saved_steps, default=0),
+            callback=options.log,
+            rate_at=study.session.make_rate_reader(),
+            hosted=serving.hosted,
+        ) as journal,
+    ):
 
         def log_event(event: str, **fields: Any) -> None:
             nonlocal start

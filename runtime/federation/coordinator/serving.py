@@ -21,6 +21,8 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.old_formats import find_rules
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import final_model
+from diamond.runtime.federation.coordinator.copies.last_parcels import hand_over_stages
+from diamond.runtime.federation.coordinator.copies.recut import plan_recut
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.masked_transport import MaskedTransport
 from diamond.runtime.federation.coordinator.questions import Questions
@@ -106,6 +108,11 @@ class Serving(ABC, Generic[StudyT]):
     def plan(self, record: Record, root: Path, run_dir: Path, note: LogFn) -> StudyT:
         """Plans the study on made-up data, with the shapes that the record has."""
 
+    def recut(
+        self, study: StudyT, record: Record, may_change: bool, note: LogFn
+    ) -> None:
+        """Chooses the start of a run whose sites now hold other parts of the model."""
+
     @abstractmethod
     def review(self, study: StudyT, note: LogFn) -> None:
         """Tells the user what there is to know of a study before it is trained."""
@@ -187,7 +194,7 @@ class StageServing(Serving[StageStudy]):
         self.hosted: HostedPipeline = hosted
         self.scheme, self.num_sites = hosted.scheme, hosted.num_hosts
         self.open_transport = StageTransport
-        self.hand_over = final_model.hand_over_stages
+        self.hand_over = hand_over_stages
         self.recorded_hosts = hosted.num_hosts if len(hosted.axes) > 1 else None
 
     def describe_roles(self) -> str | None:
@@ -216,10 +223,17 @@ class StageServing(Serving[StageStudy]):
         return num_replicas * size
 
     def adopt(self, record: Record, run_dir: Path) -> None:
-        """Refuses other sites than before, since each has only its own stage."""
+        """Gives the record another number of stages, but refuses whole replicas."""
         described = record.gathered.get(SUMMARY, ())
-        if None not in described or len(described) != self.num_sites:
+        if None not in described:
             raise _refuse_other_roles(run_dir)
+        record.gathered[SUMMARY][1:] = [None] * (self.num_sites - 1)
+
+    def recut(
+        self, study: StageStudy, record: Record, may_change: bool, note: LogFn
+    ) -> None:
+        """Starts from the coordinator's copy."""
+        plan_recut(study, record, may_change, note)
 
     def plan(
         self, record: Record, root: Path, run_dir: Path, note: LogFn

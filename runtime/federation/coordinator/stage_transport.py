@@ -10,14 +10,18 @@ A site that falls silent keeps its connection, so that it can go on where it was
 a `quorum`, it is dropped once the `grace` is over, if enough other teams are whole.
 """
 
+import contextlib
 import math
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import End, Measured, Saved
 from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.copies.keeper import CopyKeeper
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.stage_checkpoints import (
@@ -73,6 +77,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         for stage in range(study.num_stages):
             study.get_exchanges(stage)
         self._heard_at = self.now()
+        self.copies = CopyKeeper(study, reception)
         self._saves: dict[int, PendingSave] = {}  # by step
         self._start: Entry | None = None
         self._supplied: tuple[int, ...] = ()  # These replicas lacked that checkpoint.
@@ -81,11 +86,24 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         ] = {}  # what each member has last failed to get
         self._awaited: list[int] = []  # The user knows that a start waits for these.
 
+    @contextlib.contextmanager
+    def closing(self, is_hurried: Callable[[], bool]) -> Iterator[None]:
+        """Completes the copy if the user has stopped the run, until `is_hurried`."""
+        try:
+            yield
+        except RunInterruptedError:
+            self.copies.complete(is_hurried)
+            raise
+        finally:
+            self.copies.close()
+
     def _choose_start(self) -> tuple[Entry | None, list[int]]:
         idle = (x.guest for x in self._members.values() if x.is_idle)
         held = {guest.site: guest.saved or [] for guest in idle}
         stages = [*map(self._study.list_replicas, range(self._study.num_stages))]
-        return choose_start(self._record.saved, [], held, stages)
+        return choose_start(
+            self._record.saved, self.copies.list_entries(), held, stages
+        )
 
     def find_start(self) -> tuple[int, int]:
         """Chooses the newest checkpoint of which each stage may still be somewhere."""
@@ -112,6 +130,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             [entry] if entry else []
         )
         self._reception.save_record()
+        self.copies.discard_after(step)
         self._start, self._saves = entry, {}
         guests = (x.guest for x in self._members.values())
         whole = list_whole_teams(
@@ -239,6 +258,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
 
     def _watch_sites(self) -> None:
         """Supplies sites that lack their checkpoint, and gives up on silent ones."""
+        self.copies.tick()
         if self._deliveries:  # The coordinator of rounds has yet to hear of something.
             return
         self._complete_saves()
@@ -247,7 +267,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             guest = site.guest
             if site.lacking and site.lacking[0] not in self._list_unwritten():
                 self._release(site)
-                if site.lacking:
+                if site.lacking and not self.copies.supply(guest, site.lacking):
                     self._give_up_supply(member, site.guest, site.lacking)
             absence = self._reception.hub.get_absence(guest.connection)
             if absence and not guest.dropped_for:
@@ -319,6 +339,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         self._deliveries.append((member, ready))
 
     def _translate(self, member: int, site: _Stage, message: Message) -> Message | None:
+        if self.copies.receive(site.guest, message):
+            return None
         self._heard_at = self.now()
         if isinstance(message, Saved):
             self._note_saved(site, message.step)

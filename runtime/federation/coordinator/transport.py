@@ -14,11 +14,13 @@ A *history* is a random name that is drawn whenever training starts or resumes, 
 tells apart checkpoints of the same step.
 """
 
+import contextlib
 import math
 import secrets
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
@@ -99,6 +101,11 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
 
     def start(self, member: int) -> None:
         """Does nothing, since a site starts itself."""
+
+    @contextlib.contextmanager
+    def closing(self, is_hurried: Callable[[], bool]) -> Iterator[None]:
+        """Ends any work in the background along with the block that trains."""
+        yield
 
     def now(self) -> float:
         """Returns the monotonic time in seconds."""

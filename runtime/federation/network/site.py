@@ -264,11 +264,12 @@ class Connection:
         self._last_cause = ""
         self._name = secrets.token_bytes(16)
         self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
+        self._take: Callable[[Message], bool] = lambda message: False
         transfers = Transfers(spool, "the coordinator", note)
         self._stream = stream = Stream(
             timeout,
             check,
-            self._inbox.put,
+            self._deliver,
             transfers,
             redial=lambda: self._dial(rpc.RESUMES_KEY),
         )
@@ -373,6 +374,19 @@ class Connection:
     def measure_rate(self) -> float | None:
         """Returns the bits a second of the download while it is busy, if known."""
         return self._stream.arrivals.measure_rate()
+
+    def divert(self, take: Callable[[Message], bool]) -> None:
+        """Shows each message to `take`, and keeps it from `receive` if that says so.
+
+        It is called on the connection's own thread, and must neither block nor send.
+        """
+        self._take = take
+
+    def _deliver(self, content: Message | Exception) -> None:
+        if isinstance(content, Message) and self._take(content):
+            self._stream.mark_read()
+        else:
+            self._inbox.put(content)
 
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""

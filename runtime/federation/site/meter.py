@@ -7,12 +7,14 @@ audit log, and decodes the coordinator's messages for the rest of the site's cod
 """
 
 import contextlib
-from collections.abc import Mapping
+import threading
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.messages import Array, Message, RawMessage
 from diamond.runtime.federation.network.site import Connection
+from diamond.runtime.federation.parcel_protocol import ParcelPiece
 from diamond.runtime.federation.protocol import QuotaError, decode_at_site
 from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site.audit import AuditLog
@@ -75,6 +77,7 @@ class MeteredLink:
     def __init__(self, connection: Connection, meter: Meter, audit: AuditLog) -> None:
         self._connection, self._meter, self._audit = connection, meter, audit
         self._earlier_bytes = meter.num_bytes
+        self._lock = threading.Lock()
 
     @property
     def num_bytes(self) -> int:
@@ -82,11 +85,22 @@ class MeteredLink:
         return self._earlier_bytes + self._connection.num_sent_bytes
 
     def send(self, message: Message) -> None:
-        """Queues a message, or raises `QuotaError`."""
-        so_far = max(self._meter.num_bytes, self.num_bytes)
-        self._meter.reserve(so_far + self._connection.estimate_sent_bytes(message))
-        self._audit.add_message(message)
-        self._connection.send(message)
+        """Queues a message from any thread, or raises `QuotaError`."""
+        with self._lock:
+            so_far = max(self._meter.num_bytes, self.num_bytes)
+            self._meter.reserve(so_far + self._connection.estimate_sent_bytes(message))
+            if not isinstance(message, ParcelPiece):  # `log_block` has covered it.
+                self._audit.add_message(message)
+            self._connection.send(message)
+
+    def log_block(self, kind: str, block: Array) -> None:
+        """Logs bytes that are about to leave in many pieces, as if in one message."""
+        with self._lock:
+            self._audit.add_message(RawMessage({"kind": kind}, [block]))
+
+    def divert(self, take: Callable[[Message], bool]) -> None:
+        """Lets `take` have some messages as they arrive, before they are decoded."""
+        self._connection.divert(take)
 
     def expect(self, kind: str) -> None:
         """Keeps the next message of a kind on disk, so that it outlasts a restart."""

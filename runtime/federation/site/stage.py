@@ -3,14 +3,12 @@
 The site's training loop is that of `actors/rounds/member.py`. It talks to the
 coordinator through these links, wrappers that each do one job and pass a message on:
 
-    ProgressLink -> StageGuard -> LeavingLink -> MeteredLink
+    ProgressLink -> StageGuard -> LeavingLink -> CopyLink -> MeteredLink
 """
 
 import dataclasses
 from functools import partial
 from typing import Any
-
-import numpy as np
 
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -18,15 +16,15 @@ from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.failures import RunError, explain_out_of_memory
+from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.inputs import encode_inputs
 from diamond.runtime.federation.model_store import SiteStore
+from diamond.runtime.federation.parcel_protocol import MAX_PIECE_BYTES
 from diamond.runtime.federation.protocol import refuse, require
-from diamond.runtime.federation.results import get_model_step, is_sound
+from diamond.runtime.federation.results import is_sound
+from diamond.runtime.federation.site.copies.link import CopyLink
 from diamond.runtime.federation.site.guard import FinishedError, receive_answer
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
@@ -35,7 +33,7 @@ from diamond.runtime.federation.site.stage_duties import SiteStageDuties
 from diamond.runtime.federation.site.stage_guard import StageGuard
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.stages.batches import check_description, is_described
-from diamond.runtime.federation.stages.disclosure import list_stage_disclosures
+from diamond.runtime.federation.stages.disclosure import COPIES, list_stage_disclosures
 from diamond.runtime.federation.stages.readers import list_readers, open_own_data
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import count_bytes
@@ -133,6 +131,7 @@ class StageSite:
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
         self.max_bytes = max(posted, study.count_result_bytes(self._stage))
+        self.max_bytes = max(self.max_bytes, MAX_PIECE_BYTES)
         state.prepare_checkpoints(self._store.discard)
         state.open_log(hosted.scheme, study.num_steps, self._store.recover())
         if self.study.num_replicas > 1:
@@ -144,9 +143,25 @@ class StageSite:
 
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""
+        own = self.study, self._site, self._store
+        may_copy = COPIES in self._state.dialog.optional
+        copying = CopyLink(link, *own, may_copy, self._progress.note)
+        with copying.serving():
+            finish = self._train(link, copying)
+            self._state.keep_result(None)
+            copying.send(protocol.HasModel(0))
+            is_dismissed = isinstance(copying.receive(), protocol.Bye)
+        require(is_dismissed, "more after the last step")
+        self._progress.note("the coordinator has the model, and this site only a stage")
+        self._state.log_evaluations(finish.result)
+        self._state.keep_result(finish.result)
+        return dict(finish.result)
+
+    def _train(self, link: MeteredLink, copying: CopyLink) -> protocol.Finish:
+        """Trains until the coordinator tells the run's result."""
         study, site, progress = self.study, self._site, self._progress
         saved, norms = self._store.list_histories, self._state.dialog.norms
-        leaving = LeavingLink(link, progress.note, is_stage=True)
+        leaving = LeavingLink(copying, progress.note, is_stage=True)
         guard = StageGuard(leaving, study, site, saved, norms=norms)
         watched = ProgressLink(guard, study, self._state)
         duties = partial(
@@ -169,35 +184,8 @@ class StageSite:
                     while not isinstance(watched.receive(), Rollback):
                         pass
         except FinishedError as finished:
-            [finish] = finished.args
+            finish: protocol.Finish = finished.args[0]
         link.end_hold()
         progress.stop()
         require(is_sound(finish), "more after the last step")
-        self._state.keep_result(None)
-        self._hand_in(link, get_model_step(finish.result), finish.history)
-        self._state.log_evaluations(finish.result)
-        self._state.keep_result(finish.result)
-        return dict(finish.result)
-
-    def _hand_in(self, link: Link, step: int, history: str | None) -> None:
-        """Sends the parts of the stage that the coordinator asks for, each once."""
-        study, arrays = self.study, dict[str, Any]()
-        inputs = np.frombuffer(encode_inputs(study), np.uint8)
-        link.send(protocol.HasModel(inputs.size if self._site == 0 else 0))
-        parts = dict(enumerate(study.list_model(self._stage).parts))
-        while isinstance(request := link.receive(), protocol.SendPart):
-            require(request.index in parts, "other parameters")
-            if [step, history] not in self._store.list_histories():
-                raise RunError(
-                    f"the run has ended, and needs this stage's checkpoint of step "
-                    f"{step:,}: join with the run directory that has it"
-                )
-            if not arrays:
-                arrays = leaves.to_arrays(
-                    self._store.restore(step, skips_exchanges=True)
-                )
-            part = [np.asarray(arrays[name]) for name in parts.pop(request.index)]
-            has_inputs = self._site == request.index == 0
-            link.send(protocol.Model(part + [inputs] * has_inputs))
-        require(isinstance(request, protocol.Bye), "more after the last step")
-        self._progress.note("the coordinator has the model, and this site only a stage")
+        return finish

@@ -41,9 +41,14 @@ PACE = (
     "now and then, for `status`: the kind of its device, how long it computes and "
     "waits, and the rates of its link"
 )
+COPIES = (
+    "after each checkpoint, as far as the link allows, and beyond that total: a copy "
+    "of what this stage has trained, with its optimizer and any tokenizer, which the "
+    "coordinator keeps, and may pass on to another site"
+)
 # A run can do without what these lines name, so a site whose stored consent lacks one
 # sends none of it. A line is recognized by its wording, which must therefore stay.
-OPTIONAL = (PACE,)
+OPTIONAL = (COPIES, PACE)
 
 
 def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:

@@ -34,9 +34,9 @@ from diamond.runtime.checkpoints.reshard import get_state_prefix
 from diamond.runtime.training.backends import refuse_unequal_replicas, reset_exchanges
 from diamond.runtime.training.saving.start import Start
 
-_EXCHANGE_PREFIXES = ("rules/", "mixers/")
+EXCHANGE_PREFIXES = ("rules/", "mixers/")
 # These subtrees of a state may begin anew when the settings change.
-_RESETTABLE_PREFIXES = (*_EXCHANGE_PREFIXES, "average/")
+RESETTABLE_PREFIXES = (*EXCHANGE_PREFIXES, "average/")
 
 
 def restore(
@@ -78,7 +78,7 @@ def restore(
 
 def find_restarted(misfits: set[str]) -> set[str]:
     """Returns the subtrees of a state that begin anew if these arrays do not fit."""
-    return {get_state_prefix(x) for x in misfits if x.startswith(_RESETTABLE_PREFIXES)}
+    return {get_state_prefix(x) for x in misfits if x.startswith(RESETTABLE_PREFIXES)}
 
 
 class Place:
@@ -179,8 +179,8 @@ class StagePlace(ReplicaPlace):
     ) -> None:
         super().__init__(program)
         self._replica = replica
-        self._cut = "-of-" + "-".join(map(str, cut))
-        self._suffix = f".stage-{stage}{self._cut}"
+        self._suffix = format_stage(stage, cut)
+        self._cut = self._suffix.removeprefix(f".stage-{stage}")
         init = self.init
         self.abstract = self.to_saved(self.abstract)
         self.init = lambda: self.to_saved(init())
@@ -212,7 +212,7 @@ class StagePlace(ReplicaPlace):
     def is_recut(self, store: CheckpointReader, step: int) -> bool:
         """Returns whether a step has exchanges that span other stages than these."""
         return any(
-            leaf.name.startswith(_EXCHANGE_PREFIXES)
+            leaf.name.startswith(EXCHANGE_PREFIXES)
             and not get_state_prefix(leaf.name).endswith(self._cut)
             for leaf in manifest.read_manifest(store.path(step)).leaves
         )
@@ -254,6 +254,11 @@ class RecutPlace(StagePlace):
         arrays = self.from_saved(state).arrays
         arrays = self._program.executables.start_agreements(arrays, names)
         return self.to_saved(State(state.step, *arrays, state.average))
+
+
+def format_stage(stage: int, cut: list[int]) -> str:
+    """Returns what a checkpoint appends to the names of a stage's exchanges."""
+    return f".stage-{stage}-of-{'-'.join(map(str, cut))}"
 
 
 def _rename_exchanges(state: State, rename: Callable[[str], str]) -> State:

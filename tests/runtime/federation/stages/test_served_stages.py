@@ -15,12 +15,13 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.stages import step
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import checkpoint_timer
+from diamond.runtime.federation.coordinator.copies.journeys import Upload
+from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.site import stage as stage_site
 from diamond.runtime.federation.site.audit import summarize_audit
-from diamond.runtime.federation.stages import study as stage_study
+from diamond.runtime.federation.site.copies import courier
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
@@ -74,7 +75,6 @@ def open_study(folder, monkeypatch, num_sites=None, **settings):
     for name in ("words.txt", "tokenizer.json"):
         shutil.copy(folder / name, folder / "all")
         shutil.move(folder / name, folder / "site0")
-    monkeypatch.setattr(stage_study, "PART_BYTES", 2**10)
     return study
 
 
@@ -91,17 +91,28 @@ def read_served_run(study):
 
 @pytest.mark.whole_run
 def test_a_restarted_coordinator_fetches_only_the_missing_parts(tmp_path, monkeypatch):
-    def count_and_stop(gauge, num_bytes):
-        sizes[gauge._title.split(" from")[0]].append(num_bytes)
-        if gauge._title.startswith("collecting") and len(sizes[gauge._title]) == 9:
+    def count_and_stop(upload, message):
+        receive(upload, message)
+        sizes[upload.guest.site].append(message.num_bytes)
+        totals[upload.guest.site] = upload.source.size
+        if sum(map(len, sizes.values())) == 5:
+            # Both stages were asked before either had sent its part.
+            assert study.coordinator.count("fetching the model") == 2
             kill()
 
     study, sizes = open_study(tmp_path, monkeypatch), defaultdict(list)
-    monkeypatch.setattr(Gauge, "add", count_and_stop)
+    totals, receive = {}, Upload.receive
+    monkeypatch.setattr(Upload, "receive", count_and_stop)
+    monkeypatch.setattr(courier, "BLOCK_BYTES", 1001)
+    # A stage that is early does not get a head start.
+    list_holders = Handover.list_holders
+    monkeypatch.setattr(
+        Handover, "list_holders", lambda x: list_holders(x) * (len(list_holders(x)) - 1)
+    )
     study.train()
     read_served_run(study).assert_equal_to_mesh()
     assert study.coordinator.count("listening") == 2
-    assert len(sizes["receiving weights"]) == len(sizes["collecting the model"]) - 9
+    assert {site: sum(x) for site, x in sizes.items()} == totals
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -127,6 +138,7 @@ def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(
     audits = [summarize_audit(study.site_dir(i)) for i in range(study.num_sites)]
     models = [audit["sent"]["model"] for audit in audits]
     size += (study.run_dir / "inputs.json").stat().st_size - 100
+    size += 32 * len(trained) * (2 if name == "lora" else 1)  # Each has a digest.
     headers = 2**9 * sum(row["messages"] for row in models)
     assert size < sum(row["bytes"] for row in models) < size + headers
     first, *_, last = (audit["agreed"][0]["text"] for audit in audits)
@@ -152,8 +164,9 @@ def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch)
     assert compiled == {0: 1, 1: 2}
     run.assert_equal_to_mesh()
 
-    # A site that has lost its checkpoints does not send the others back to step 0.
-    shutil.rmtree(study.site_dir(1) / "checkpoints")
+    # A stage that is lost without a copy does not send the others back to step 0.
+    for run_dir in (study.site_dir(1), study.run_dir):
+        shutil.rmtree(run_dir / "checkpoints")
     study.text = study.text.replace("steps = 6", "steps = 8")
     study.coordinator.notes.clear()
     study.start(lambda: study.join(1))

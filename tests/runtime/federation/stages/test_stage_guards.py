@@ -4,6 +4,7 @@ from collections import deque
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 from unittest.mock import MagicMock
 
 import jax
@@ -332,9 +333,12 @@ class Coordinator:
         reception.note = self.notes.append
         reception.drop_if_hung = partial(Reception.drop_if_hung, reception)
         study = make_study(len(held) // 2, quorum=quorum)
-        self.transport = transport.StageTransport(
-            study, reception, len(held), patience=9
-        )
+        keeper = mock.Mock(list_entries=list, receive=lambda *_: False)
+        keeper.supply.return_value = False
+        with mock.patch.object(transport, "CopyKeeper", return_value=keeper):
+            self.transport = transport.StageTransport(
+                study, reception, len(held), patience=9
+            )
         self.transport.make_coordinator(RunController(TrainingSchedule(4)), print)
         self.transport.now = lambda: self.time
         for guest, steps in zip(self.guests, held, strict=True):

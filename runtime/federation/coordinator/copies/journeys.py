@@ -1,0 +1,210 @@
+"""Moves one parcel from a site to the coordinator's disk, or from there to a site.
+
+Nothing here waits. The owner of a journey hands it each message that has its token.
+"""
+
+import secrets
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from diamond.runtime.actors.messages import Array, Layouts
+from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.expectations import is_saved
+from diamond.runtime.federation.stages import parcels
+from diamond.runtime.federation.stages.study import NamedLayouts
+from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
+
+Entry = list[Any]  # This is the `[step, history]` of a checkpoint.
+
+
+@dataclass(eq=False)
+class Source:
+    """A parcel on the coordinator's disk, which may still be growing.
+
+    Attributes:
+        replica: As in `OfferParcel`, like `lacks`.
+        size: The size of the whole parcel, once that is known.
+        has_failed: Whether it is damaged, or will never be whole.
+    """
+
+    file: parcels.ParcelFile
+    replica: int | None = None
+    lacks: list[str] = field(default_factory=list)
+    size: int | None = None
+    has_failed: bool = False
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether all bytes are there."""
+        return self.file.num_bytes == self.size
+
+
+def _check_arrays(header: Mapping[str, Any], layouts: Layouts) -> None:
+    """Bounds the memory that a message takes before its journey has seen it."""
+    match header["kind"] == wire.ParcelPiece.kind, layouts:
+        case True, [("uint8", (size,))] if 0 < size <= wire.MAX_PIECE_BYTES:
+            return
+        case False, []:
+            return
+    raise ValueError(f"sent `{header['kind']}` with other arrays than the plan has")
+
+
+class Journey:
+    """The way of one parcel over one connection."""
+
+    def __init__(
+        self, reception: Reception, guest: Guest, entry: Entry, source: Source
+    ) -> None:
+        self._reception, self.guest = reception, guest
+        self.entry, self.source = entry, source
+        self.token = secrets.randbits(48)
+        for kind in wire.FROM_SITE:
+            guest.owed.delegate(kind, _check_arrays)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the connection has ended."""
+        is_open = self.guest.connection in self._reception.guests
+        return bool(self.guest.dropped_for) or not is_open
+
+    def owns(self, guest: Guest, message: wire.ParcelMessage) -> bool:
+        """Returns whether a message belongs here. No other site can use the token."""
+        return guest is self.guest and message.token == self.token
+
+
+class Upload(Journey):
+    """A parcel that a site sends.
+
+    Attributes:
+        lacks_consent: Whether the site has answered that it may send no copies.
+        inputs: How to prepare the model's inputs, once `unpack` has come across that.
+    """
+
+    lacks_consent = False
+    inputs: dict[str, Any] | None = None
+    _num_unconfirmed = 0
+
+    def ask(self, stage: parcels.StageParcels, purpose: str, has_inputs: bool) -> None:
+        """Asks for the bytes that the file lacks."""
+        self._stage = stage
+        step, history = self.entry
+        self.request = wire.AskParcel(
+            self.token, step, history, purpose, has_inputs, self.source.file.num_bytes
+        )
+        self._reception.send(self.guest, self.request)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the parcel is damaged, or will never be whole."""
+        return self.source.has_failed or (self.is_cut_off and not self.source.is_whole)
+
+    def receive(self, message: wire.ParcelMessage) -> None:
+        """Takes a message, or raises `ValueError` with a reason to drop the site."""
+        source = self.source
+        match message:
+            case wire.Parcel() if source.size is None:
+                self._layouts = self._list_arrays(message)
+                source.lacks = message.lacks
+                source.size = parcels.count_parcel_bytes(self._layouts)
+                source.has_failed = source.file.num_bytes > source.size
+            case wire.ParcelPiece():
+                if source.file.num_bytes + message.num_bytes > (source.size or 0):
+                    raise ValueError("sent more of its stage than the plan has")
+                source.file.append(message.arrays[0])
+                self._num_unconfirmed += 1
+            case wire.Cancel():
+                source.has_failed = True
+                self.lacks_consent = message.lacks_consent
+            case _:
+                raise ValueError(f"sent `{message.kind}` out of turn")
+
+    def _list_arrays(self, parcel: wire.Parcel) -> NamedLayouts:
+        request, stage = self.request, self._stage
+        if (
+            bool(parcel.inputs) != request.has_inputs
+            or parcel.inputs > MAX_INPUTS_BYTES
+        ):
+            raise ValueError("sent a model with malformed preprocessing")
+        is_model = request.purpose == wire.MODEL
+        layouts = dict(stage.model if is_model else stage.select(parcel.lacks))
+        if parcel.inputs:
+            layouts[parcels.INPUTS] = "uint8", (parcel.inputs,)
+        return layouts
+
+    def confirm(self) -> None:
+        """Lets the site send further pieces. It pauses while this is not called."""
+        for _ in range(self._num_unconfirmed):
+            self._reception.send(self.guest, wire.Receipt(self.token))
+        self._num_unconfirmed = 0
+
+    def cancel(self) -> None:
+        """Lets the site stop."""
+        self._reception.send(self.guest, wire.Cancel(self.token))
+
+    def unpack(self) -> Iterator[tuple[str, Array]]:
+        """Yields the arrays of a whole parcel, or raises `DamagedParcelError`."""
+        try:
+            for name, array in self.source.file.unpack(self._layouts):
+                if name == parcels.INPUTS:
+                    self.inputs = _parse_inputs(array)
+                else:
+                    yield name, array
+        except parcels.DamagedParcelError:
+            self.source.has_failed = True
+            raise
+
+
+def _parse_inputs(octets: Array) -> dict[str, Any]:
+    try:
+        return check_type(dict, parse_json(octets.tobytes()))
+    except (ValueError, TypeError):
+        raise parcels.DamagedParcelError("its preprocessing is malformed") from None
+
+
+class Download(Journey):
+    """A parcel for a site that waits for its stage.
+
+    Attributes:
+        wanted_at: The monotonic time at which its owner last had use for it.
+    """
+
+    wanted_at = 0.0
+    _is_offered = False
+    _num_sent = _num_in_flight = 0
+
+    def advance(self) -> None:
+        """Sends what the source has so far, as fast as the site confirms it."""
+        source, guest, reception = self.source, self.guest, self._reception
+        if source.size is None:
+            return
+        if not self._is_offered:
+            self._is_offered = True
+            step, history = self.entry
+            # If the run keeps its best step, that is the oldest in the record.
+            kept = min((x for x, _ in reception.record.saved), default=None)
+            about = source.lacks, source.replica, kept
+            reception.send(guest, wire.OfferParcel(self.token, step, history, *about))
+        while self._num_in_flight < wire.PIECES_IN_FLIGHT and (
+            size := min(source.file.num_bytes - self._num_sent, wire.MAX_PIECE_BYTES)
+        ):
+            piece = source.file.read(self._num_sent, size)
+            reception.send(guest, wire.ParcelPiece(self.token, [piece]))
+            self._num_sent += size
+            self._num_in_flight += 1
+
+    def receive(self, message: wire.ParcelMessage) -> None:
+        """Takes a message, or raises `ValueError` with a reason to drop the site."""
+        is_sent = self._num_sent == self.source.size
+        match message:
+            case wire.Receipt() if self._num_in_flight:
+                self._num_in_flight -= 1
+            case wire.Stored(_, saved) if is_sent and is_saved(saved):
+                self.guest.saved = [*(x for x in saved if x != self.entry), self.entry]
+            case wire.Cancel() if is_sent:
+                self.source.has_failed = True
+            case _:
+                raise ValueError(f"sent `{message.kind}` out of turn")

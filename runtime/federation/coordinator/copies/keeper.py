@@ -1,0 +1,315 @@
+"""Collects copies of the sites' checkpoints, and brings a site the stage that it lacks.
+
+One copy is collected at a time, from all stages of one team at once. When it is whole,
+the newest checkpoint follows, so the link decides how many are left out. The keeper is
+called on the coordinator's loop, and leaves all long work on the disk to a thread.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from functools import partial
+
+from diamond.dsl.diagnostics.wording import format_bytes, format_count
+from diamond.runtime.actors.event_loop import POLL_SECONDS
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.console.progress import format_duration
+from diamond.runtime.failures import Failure, RunError, format_reason, wrap_os_errors
+from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.coordinator.copies.journeys import (
+    Download,
+    Entry,
+    Source,
+    Upload,
+)
+from diamond.runtime.federation.coordinator.copies.shelf import Shelf
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.stages.parcels import ParcelFile
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.system.background import run_in_background
+from diamond.runtime.system.notes import as_warning
+
+NOTE_SECONDS = 600.0  # This is the least time between two notes on the work at risk.
+# A download is given up once `supply` has not been called for it for this long.
+UNWANTED_SECONDS = 30.0
+_SHELF = -1  # This stands for the copies, where a connection's number names a source.
+_CANNOT_PASS_ON = "a stage cannot be stored on its way to a site"
+
+
+class CopyKeeper:
+    """Follows the checkpoints that the record and the ready sites list."""
+
+    def __init__(self, study: StageStudy, reception: Reception) -> None:
+        self._study, self._reception = study, reception
+        self._record, self._note = reception.record, reception.note
+        self._shelf = Shelf(study)
+        self._collected: list[Upload] = []  # These are the stages of the next copy.
+        self._relayed: list[Upload] = []  # These are stages for which sites wait.
+        self._downloads: dict[int, Download] = {}  # by connection
+        self._jobs: list[Future[None]] = []
+        self._last_collected: Entry = []
+        # A source that has failed is not asked for the same entry again.
+        self._failed = set[tuple[int, int, str]]()
+        self._unwilling = set[int]()  # These connections may send no copies.
+        self._warnings = set[str]()
+        self._has_inputs = False
+        self._noted_at = -math.inf
+        # A copy must not replace the model of a run that had ended at its step.
+        steps = self._shelf.store.list_metadata(HISTORY)
+        self._model_steps = {step for step, history in steps if not history}
+        self._check_room()
+
+    def list_entries(self) -> list[Entry]:
+        """Returns the copies that are not known to be damaged, oldest first."""
+        return [x for x in self._shelf.entries if (_SHELF, *x) not in self._failed]
+
+    def supply(self, guest: Guest, entry: Entry) -> bool:
+        """Sends a waiting site more of its stage, until `guest.saved` has `entry`.
+
+        Returns:
+            False if neither a copy nor another site can supply it.
+        """
+        if entry in (guest.saved or ()):
+            return True
+        self._forget_ended()
+        download = self._downloads.pop(guest.connection, None)
+        with wrap_os_errors(_CANNOT_PASS_ON, RunError):
+            if download is None or download.entry != entry:
+                if (source := self._find_source(guest, entry)) is None:
+                    return False
+                download = Download(self._reception, guest, entry, source)
+            download.advance()
+        download.wanted_at = time.monotonic()
+        self._downloads[guest.connection] = download
+        return True
+
+    def _find_source(self, guest: Guest, entry: Entry) -> Source | None:
+        """Starts to put a site's stage on this disk, from the copy if it has that."""
+        stage, label = guest.site % self._study.num_stages, self._reception.label
+        news = f"site {label(guest.site)} gets its stage of step {entry[0]:,} from"
+        if entry in self.list_entries():
+            self._note(f"{news} the copy")
+            source = Source(ParcelFile(self._reception.run_dir))
+            self._start_job(partial(self._pack, entry, stage, source))
+            return source
+        holders = self._find_holders(entry)
+        for site in filter(holders.__contains__, self._study.list_replicas(stage)):
+            self._note(f"{news} site {label(site)}")
+            for upload in self._relayed:
+                if upload.guest is holders[site] and upload.entry == entry:
+                    return upload.source
+            self._relayed.append(self._ask(holders[site], entry, wire.STAGE))
+            return self._relayed[-1].source
+        return None
+
+    def _pack(self, entry: Entry, stage: int, source: Source) -> None:
+        # An error of this disk ends the run, since an older step would cost work.
+        with wrap_os_errors(_CANNOT_PASS_ON, RunError):
+            self._shelf.pack(entry, stage, source)
+        source.has_failed |= not source.is_whole
+
+    def _find_holders(self, entry: Entry) -> dict[int, Guest]:
+        """Returns the connections that can be asked for an entry, by their sites."""
+        return {
+            guest.site: guest
+            for guest in self._reception.list_ready()
+            if entry in (guest.saved or ())
+            and not self._reception.hub.get_absence(guest.connection)
+            and guest.connection not in self._unwilling
+            and (guest.connection, *entry) not in self._failed
+        }
+
+    def _ask(self, guest: Guest, entry: Entry, purpose: str) -> Upload:
+        replica, stage = divmod(guest.site, self._study.num_stages)
+        source = Source(ParcelFile(self._reception.run_dir), replica)
+        upload = Upload(self._reception, guest, entry, source)
+        needs_inputs = purpose != wire.STAGE and not self._has_inputs
+        has_inputs = needs_inputs and guest.site in self._study.readers
+        upload.ask(self._shelf.stages[stage], purpose, has_inputs)
+        return upload
+
+    def receive(self, guest: Guest, message: Message) -> bool:
+        """Handles a site's message, and returns False if it is not about a parcel."""
+        if not isinstance(message, wire.ParcelMessage):
+            return False
+        journeys: list[Upload | Download] = [*self._collected, *self._relayed]
+        for journey in (*journeys, *self._downloads.values()):
+            try:
+                if journey.owns(guest, message):
+                    journey.receive(message)
+            except ValueError as error:
+                self._reception.drop(guest, str(error))
+            except OSError as error:
+                journey.source.has_failed = True
+                self._warn(f"a stage cannot be stored here: {format_reason(error)}")
+        return True
+
+    def tick(self) -> None:
+        """Advances the present copy, or begins the next one."""
+        self._advance()
+        if not (self._collected or self._jobs or self._downloads):
+            for entry in self._list_wanted():
+                if self._collect(entry, wire.COPY):
+                    break
+
+    def _advance(self) -> None:
+        """Lets the sites send on, and stores a copy that is whole."""
+        self._forget_ended()
+        # The copy pauses at a site whose stage another site waits for.
+        busy = {x.guest.site for x in self._relayed if not x.source.is_whole}
+        unhindered = (x for x in self._collected if x.guest.site not in busy)
+        for upload in (*self._relayed, *unhindered):
+            upload.confirm()
+        if self._collected and all(x.source.is_whole for x in self._collected):
+            self._start_job(partial(self._store, self._collected))
+            self._collected = []
+
+    def _forget_ended(self) -> None:
+        """Forgets the jobs and journeys that are done, have failed or are unwanted."""
+        for job in [x for x in self._jobs if x.done()]:
+            self._jobs.remove(job)
+            job.result()
+        for upload in (x for x in (*self._collected, *self._relayed) if x.has_failed):
+            upload.source.has_failed = True
+            self._failed.add((upload.guest.connection, *upload.entry))
+            if upload.lacks_consent:
+                self._unwilling.add(upload.guest.connection)
+                label = self._reception.label(upload.guest.site)
+                self._warn(f"site {label} has not agreed to copies of its stage")
+        if any(upload.has_failed for upload in self._collected):
+            self._cancel_copy()
+        for connection, download in list(self._downloads.items()):
+            source = download.source
+            if source.has_failed and all(x.source is not source for x in self._relayed):
+                self._failed.add((_SHELF, *download.entry))
+            is_done = download.entry in (download.guest.saved or ())
+            is_unwanted = time.monotonic() > download.wanted_at + UNWANTED_SECONDS
+            if is_done or is_unwanted or source.has_failed or download.is_cut_off:
+                del self._downloads[connection]
+        needed = [download.source for download in self._downloads.values()]
+        for upload in [x for x in self._relayed if x.source not in needed]:
+            self._relayed.remove(upload)
+            upload.cancel()
+
+    def _list_wanted(self) -> list[Entry]:
+        """Returns the checkpoints to copy: any older one that is best, and the last."""
+        saved, copied = self._record.saved, self._shelf.entries
+        wanted = saved[-1:] + saved[:-MAX_TO_KEEP]
+        # On a slow link there is always a newer one, so the two take turns.
+        if copied and copied[-1] == self._last_collected:
+            wanted.reverse()
+        # A copy names the present settings, so it cannot be from before a change. The
+        # last step needs none, since the model is handed over then.
+        changed_at = max((step for step, _ in self._record.former), default=0)
+        return [
+            entry
+            for entry in wanted
+            if changed_at < entry[0] < self._study.num_steps
+            and entry not in copied
+            and entry[0] not in self._model_steps
+            and (_SHELF, *entry) not in self._failed
+        ]
+
+    def _collect(self, entry: Entry, purpose: str) -> bool:
+        """Asks the first team that has an entry for it. Returns whether it has."""
+        holders, size = self._find_holders(entry), self._study.num_stages
+        teams = (range(x, x + size) for x in self._study.list_replicas(0))
+        if (team := next((x for x in teams if holders.keys() >= {*x}), None)) is None:
+            return False
+        if not self._check_room():
+            self._failed.add((_SHELF, *entry))
+            return False
+        with wrap_os_errors(f"{self._reception.run_dir} cannot be used", RunError):
+            self._collected = [self._ask(holders[x], entry, purpose) for x in team]
+        self._last_collected = entry
+        self._begun_at = time.monotonic()
+        return True
+
+    def _check_room(self) -> bool:
+        if problem := self._shelf.explain_lack_of_room():
+            self._warn(f"no new copy is kept until there is room: {problem}")
+        return not problem
+
+    def _store(self, uploads: list[Upload]) -> None:
+        """Writes a copy, and says how much work is at risk. Training needs neither."""
+        entry = uploads[0].entry
+        steps = [step for step, _ in self._record.saved] or entry[:1]
+        self._shelf.store.best_step = steps[0]
+        try:
+            self._shelf.write(uploads, self._reception.tokenizer)
+        except (Failure, OSError) as error:
+            self._failed.add((_SHELF, *entry))
+            self._warn(f"the copy of step {entry[0]:,} failed: {format_reason(error)}")
+            return
+        self._has_inputs |= uploads[0].inputs is not None
+        now = time.monotonic()
+        if now >= self._noted_at + NOTE_SECONDS and entry in self._shelf.entries[-1:]:
+            self._noted_at = now
+            size = format_bytes(self._shelf.num_bytes)
+            at_risk = format_count(max(steps[-1] - entry[0], 0), "saved step")
+            self._note(
+                f"step {entry[0]:,} is copied here ({size} in "
+                f"{format_duration(now - self._begun_at)}); at risk from a lost disk: "
+                f"{at_risk}, and those since the last checkpoint"
+            )
+
+    def _warn(self, text: str) -> None:
+        """Warns once of each problem, whose details follow a colon."""
+        if (problem := text.partition(":")[0]) not in self._warnings:
+            self._warnings.add(problem)
+            self._note(as_warning(text))
+
+    def _start_job(self, work: Callable[[], None]) -> None:
+        earlier = list(self._jobs)
+
+        def work_in_turn() -> None:
+            wait(earlier)  # With one job at a time, only one array is in memory.
+            work()
+
+        self._jobs.append(run_in_background(work_in_turn))
+
+    def _cancel_copy(self) -> None:
+        while self._collected:
+            self._collected.pop().cancel()
+
+    def discard_after(self, step: int) -> None:
+        """Deletes the copies that are void, since training starts from `step`."""
+        if self._collected and self._collected[0].entry[0] > step:
+            self._cancel_copy()
+        # A copy that is just being written is void too, and is deleted right after.
+        known = filter(None, [*self._shelf.entries, self._last_collected])
+        if void := {(_SHELF, *entry) for entry in known if entry[0] > step}:
+            self._failed |= void
+            self._start_job(partial(self._shelf.discard_after, step))
+
+    def complete(self, should_stop: Callable[[], bool]) -> None:
+        """Copies the last checkpoint at full speed, once training has stopped."""
+        reception = self._reception
+        self.close()
+        wanted = [x for x in self._list_wanted() if x in self._record.saved[-1:]]
+        if should_stop() or not (wanted and self._collect(wanted[0], wire.LAST_COPY)):
+            return
+        title = f"copying step {wanted[0][0]:,} from the sites"
+        self._note(f"{title}, which another cut would need; Ctrl-C again skips that")
+        gauge = Gauge(title, self._shelf.num_bytes, self._note)
+        while self._collected and not should_stop():
+            guest, message = reception.receive(POLL_SECONDS) or (None, None)
+            if guest and isinstance(message, Message) and self.receive(guest, message):
+                gauge.add(message.num_bytes)
+            self._advance()
+            if any(
+                reception.hub.get_absence(x.guest.connection) for x in self._collected
+            ):
+                self._cancel_copy()
+
+    def close(self) -> None:
+        """Gives up all journeys, and waits for the work on the disk."""
+        self._cancel_copy()
+        self._downloads.clear()
+        wait(self._jobs)
+        self._forget_ended()

@@ -1,0 +1,155 @@
+"""Stores the copies of a pipeline's stages as ordinary checkpoints of the whole model.
+
+`sample` and `export` can therefore read one, and it can be cut anew. A copy has the
+state of one replica, under the names that `StagePlace` gives it. Unlike the final
+model, it records a history, so that training can go on from it.
+"""
+
+import contextlib
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.checkpoints import CorruptCheckpointError, manifest
+from diamond.runtime.checkpoints.reshard import get_state_prefix
+from diamond.runtime.federation.coordinator.copies.journeys import Entry, Source, Upload
+from diamond.runtime.federation.cuts import read_cut
+from diamond.runtime.federation.disclosure import list_sent_norms
+from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.network.spool import SPARE_BYTES
+from diamond.runtime.federation.stages import parcels
+from diamond.runtime.federation.stages.disclosure import IN_GENERAL
+from diamond.runtime.federation.stages.model_writer import ModelWriter
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.storage.run_layout import DISCLOSURES
+from diamond.runtime.training.saving.restore import EXCHANGE_PREFIXES, format_stage
+
+# These keys of a copy's metadata say who has trained it, and under which cut.
+REPLICA, CUT = "copied_replica", "copied_cut"
+
+
+class Shelf:
+    """The checkpoints in a coordinator's run directory.
+
+    Attributes:
+        stages: The arrays of each stage.
+        meta: The metadata that the copies and the final model have in common.
+        entries: The copies that are not known to be damaged, oldest first.
+    """
+
+    def __init__(self, study: StageStudy) -> None:
+        self._study, self._run = study, study.job.store.run
+        self.writer = ModelWriter(study)
+        self.store = self.writer.store
+        self.stages = [parcels.StageParcels(study, x) for x in range(study.num_stages)]
+        sent = [*IN_GENERAL, *list_sent_norms(study.session.scheme, ()).values()]
+        self.meta = study.job.store.meta | {DISCLOSURES: sent}
+        self._refresh()
+
+    def _refresh(self) -> None:
+        self.entries = [x for x in self.store.list_metadata(HISTORY) if x[1]]
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the parcels of one copy."""
+        return sum(parcels.count_parcel_bytes(x.trained) for x in self.stages)
+
+    def explain_lack_of_room(self) -> str | None:
+        """Returns a clause if the disk cannot hold another copy beside its parcels."""
+        needed = 2 * self.num_bytes + SPARE_BYTES
+        needed += 0 if self.entries else self.writer.frozen_bytes
+        disk = shutil.disk_usage(self._run.path)
+        # File systems that do not track their capacity report a size of zero.
+        if disk.free >= needed or not disk.total:
+            return None
+        sizes = f"{format_bytes(needed)} needed, {format_bytes(disk.free)} free"
+        return f"{self._run.path} has too little space ({sizes})"
+
+    def _format_suffix(self, stage: int) -> str:
+        return format_stage(stage, [len(x.blocks) for x in self._study.job.parts])
+
+    def _to_saved(self, stage: int, name: str) -> str:
+        if not name.startswith(EXCHANGE_PREFIXES):
+            return name
+        prefix = get_state_prefix(name)
+        return prefix + self._format_suffix(stage) + name.removeprefix(prefix)
+
+    def write(self, uploads: Sequence[Upload], tokenizer: str | None) -> None:
+        """Saves the whole parcels of a team as a copy, and then deletes older ones."""
+        layouts = {
+            self._to_saved(stage, name): layout
+            for stage, own in enumerate(self.stages)
+            for name, layout in own.trained.items()
+        }
+
+        def iter_arrays() -> Iterator[tuple[str, Array]]:
+            unwritten = set(layouts)  # Of an array that stages share, the first counts.
+            for stage, upload in enumerate(uploads):
+                for name, array in upload.unpack():
+                    if (saved := self._to_saved(stage, name)) in unwritten:
+                        unwritten.remove(saved)
+                        yield saved, array
+            self.write_inputs(uploads[0].inputs, tokenizer)
+
+        step, history = uploads[0].entry
+        about = {HISTORY: history, REPLICA: uploads[0].source.replica}
+        about[CUT] = read_cut(self._study.meta)
+        try:
+            self.writer.save(step, layouts, iter_arrays(), self.meta | about)
+        finally:
+            self.store.discard_incomplete()
+            self._refresh()
+
+    def write_inputs(
+        self, inputs: dict[str, Any] | None, tokenizer: str | None
+    ) -> None:
+        """Saves how to prepare the model's inputs, if a site has just sent that."""
+        session = self._study.session
+        if inputs is not None:
+            # A site sends its tokenizer only if it differs from the coordinator's.
+            own = {"tokenizer": tokenizer} if tokenizer else {}
+            all_inputs = {**own, **inputs, **session.inputs}
+            self._run.write_inputs(all_inputs, session.model_files)
+
+    def verify(self, entry: Entry) -> bool:
+        """Returns whether a copy is intact, and sets a damaged one aside."""
+        if entry not in self.entries:
+            return False
+        folder = self.store.path(entry[0])
+        try:
+            manifest.check_files(manifest.read_manifest(folder), folder)
+        except CorruptCheckpointError as error:
+            with contextlib.suppress(FileNotFoundError):
+                self._study.job.store.checkpoints.quarantine(entry[0], str(error))
+            self._refresh()
+        return entry in self.entries
+
+    def pack(self, entry: Entry, stage: int, source: Source) -> None:
+        """Fills `source` with one stage of a copy, unless that is damaged or gone."""
+        if not self.verify(entry):
+            return
+        regions, own = self.store.open_separate(entry[0]), self.stages[stage]
+        meta, suffix = self.store.metadata(entry[0]), self._format_suffix(stage)
+        # A codec spans the parameters of one stage, and may count on all replicas.
+        is_same_cut = meta.get(CUT) == read_cut(self._study.meta)
+        saved = tuple(
+            replace(leaf, name=leaf.name.replace(suffix, "", 1))
+            for leaf in regions.records
+            if is_same_cut or not leaf.name.startswith(EXCHANGE_PREFIXES)
+        )
+        source.replica = meta.get(REPLICA) if is_same_cut else None
+        source.lacks = own.fit(saved)
+        layouts = own.select(source.lacks)
+        source.size = parcels.count_parcel_bytes(layouts)
+        names = {name: self._to_saved(stage, name) for name in layouts}
+        for octets in parcels.pack_parcel(regions, layouts, names):
+            source.file.append(octets)
+
+    def discard_after(self, step: int) -> None:
+        """Deletes the later copies, but not the model of a run that had ended."""
+        for later in (x for x, _ in self.entries if x > step):
+            self.store.discard(later)
+        self._refresh()

@@ -1,0 +1,37 @@
+"""Tells from a checkpoint's metadata how the pipeline was spread over its sites.
+
+The *cut* is here the number of blocks in each stage, with the number of replicas. Under
+another cut, a site has no use for its checkpoints, and gets its new stage from the
+coordinator's copy.
+"""
+
+from diamond.runtime.checkpoints.identity import Meta
+from diamond.runtime.checkpoints.layout import MESH_FIELD, find_pipeline
+
+BLOCKS_FIELD = "blocks of the stages"
+
+
+def read_cut(meta: Meta) -> list[str]:
+    """Returns the blocks of the stages and the number of replicas, as texts."""
+    fields = meta.get("fields", {})
+    outermost, _, size = fields.get(MESH_FIELD, "").split(", ")[0].partition(" = ")
+    pipeline = find_pipeline(fields)
+    has_replicas = pipeline and pipeline[0] != outermost
+    return [fields.get(BLOCKS_FIELD, ""), size if has_replicas else "1"]
+
+
+def is_recut(saved: Meta, current: Meta) -> bool:
+    """Returns whether both describe sites that are stages, but under different cuts."""
+    are_stages = all(BLOCKS_FIELD in x.get("fields", ()) for x in (saved, current))
+    return are_stages and read_cut(saved) != read_cut(current)
+
+
+def recut_meta(saved: Meta, current: Meta) -> Meta:
+    """Returns a checkpoint's metadata with the cut of `current`.
+
+    A comparison of the two then accepts another cut, but notices all other changes.
+    """
+    if not is_recut(saved, current):
+        return saved
+    fields = {name: current["fields"][name] for name in (MESH_FIELD, BLOCKS_FIELD)}
+    return saved | {"fields": saved["fields"] | fields, "mesh": current["mesh"]}

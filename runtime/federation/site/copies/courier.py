@@ -1,0 +1,163 @@
+"""Sends parcels of a site's checkpoints, also while its training thread computes.
+
+Each parcel has a thread, which reads from the disk and uses no device. It first *pins*
+the checkpoint with hard links, since training may delete it before it has been sent.
+"""
+
+import contextlib
+import itertools
+import queue
+import shutil
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from functools import partial
+
+import numpy as np
+
+from diamond.runtime.actors.messages import Array
+from diamond.runtime.checkpoints import CheckpointReader, manifest
+from diamond.runtime.checkpoints.copies import share_folder
+from diamond.runtime.failures import Failure, format_reason
+from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.inputs import encode_inputs
+from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.network.certificates import KEYS_FOLDER
+from diamond.runtime.federation.site.copies.pace import Pace
+from diamond.runtime.federation.site.meter import MeteredLink
+from diamond.runtime.federation.stages import parcels
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.notes import NoteFn, as_warning
+
+# The audit log gets one line for this much of a parcel, before any of it leaves.
+BLOCK_BYTES = 16 * 2**20
+MAX_JOURNEYS = 8
+
+
+class _CancelledError(Exception):
+    """The coordinator no longer wants the parcel, or the connection has ended."""
+
+
+class Courier:
+    """Sends the parcels of one connection.
+
+    Attributes:
+        step_bytes: The bytes sent for the steps, which the caller keeps up to date.
+    """
+
+    step_bytes = 0
+
+    def __init__(
+        self,
+        link: MeteredLink,
+        study: StageStudy,
+        stage: parcels.StageParcels,
+        note: NoteFn,
+    ) -> None:
+        self._link, self._study, self._stage, self._note = link, study, stage, note
+        self._own = study.job.store.checkpoints
+        self._pins = study.job.store.run.path / KEYS_FOLDER / "leaving"
+        shutil.rmtree(self._pins, ignore_errors=True)  # A kill may have left some.
+        # Each journey gets the time of each receipt, or None if it is cancelled.
+        self._receipts: dict[int, queue.SimpleQueue[float | None]] = {}
+        self._threads: list[threading.Thread] = []
+
+    def start(self, request: wire.AskParcel, is_agreed: bool) -> bool:
+        """Begins a journey without blocking. Returns False if there are too many."""
+        if request.token in self._receipts or len(self._receipts) >= MAX_JOURNEYS:
+            return False
+        self._receipts[request.token] = queue.SimpleQueue()
+        work = partial(self._answer, request, is_agreed)
+        thread = threading.Thread(target=work, daemon=True)
+        thread.start()
+        self._threads = [x for x in (*self._threads, thread) if x.is_alive()]
+        return True
+
+    def hear(self, reply: wire.Receipt | wire.Cancel) -> None:
+        """Passes a reply on to its journey, unless that is over."""
+        if receipts := self._receipts.get(reply.token):
+            receipts.put(time.monotonic() if isinstance(reply, wire.Receipt) else None)
+
+    def close(self) -> None:
+        """Gives up all journeys, and waits until their threads have ended."""
+        for token in list(self._receipts):
+            self.hear(wire.Cancel(token))
+        for thread in self._threads:
+            thread.join()
+
+    def _answer(self, request: wire.AskParcel, is_agreed: bool) -> None:
+        """Sends a parcel or Cancel. A failure here does not stop the training."""
+        token, step, is_done = request.token, request.step, False
+        pinned = CheckpointReader(self._pins / str(token))
+        try:
+            if is_agreed and self._pin(request, pinned):
+                self._send(request, self._announce(request, pinned))
+                is_done = True
+        except _CancelledError:
+            is_done = True
+        except (Failure, OSError, ValueError, KeyError) as error:
+            if step in self._own.all_steps():  # Otherwise training was merely faster.
+                problem = f"the checkpoint of step {step:,} cannot be sent"
+                self._note(as_warning(f"{problem}: {format_reason(error)}"))
+        finally:
+            shutil.rmtree(pinned.directory, ignore_errors=True)
+            del self._receipts[token]
+            # If the audit log has failed, the next step's message reports that.
+            with contextlib.suppress(Failure):
+                if not is_done:
+                    self._link.send(wire.Cancel(token, lacks_consent=not is_agreed))
+
+    def _pin(self, request: wire.AskParcel, pinned: CheckpointReader) -> bool:
+        """Pins and verifies a step, and returns whether it has the wanted history."""
+        folder = pinned.path(request.step)
+        share_folder(self._own.path(request.step), folder)
+        saved = manifest.read_manifest(folder)
+        manifest.check_files(saved, folder)
+        return (saved.step, saved.meta.get(HISTORY)) == (request.step, request.history)
+
+    def _announce(
+        self, request: wire.AskParcel, pinned: CheckpointReader
+    ) -> Iterator[Array]:
+        """Says what the parcel has, and returns its bytes."""
+        regions = pinned.open_separate(request.step)
+        lacks, saved_names = self._stage.fit(regions.records), {}
+        layouts = self._stage.select(lacks)
+        if request.purpose == wire.MODEL:
+            # An average that the run has gained since this step equals the parameters.
+            saved_names = {x: x.replace("average/", "params/", 1) for x in lacks}
+            layouts, lacks = self._stage.model, []
+        inputs = encode_inputs(self._study) if request.has_inputs else b""
+        self._link.send(wire.Parcel(request.token, lacks, len(inputs)))
+        last = parcels.pack_array(np.frombuffer(inputs, np.uint8)) if inputs else ()
+        return itertools.chain(parcels.pack_parcel(regions, layouts, saved_names), last)
+
+    def _send(self, request: wire.AskParcel, content: Iterable[Array]) -> None:
+        """Sends a parcel's bytes in pieces."""
+        pace = Pace(is_urgent=request.purpose != wire.COPY)
+        for block in _iter_blocks(content, request.start):
+            self._link.log_block(request.purpose, block)
+            while block.size:
+                while not (size := pace.piece_bytes):
+                    if (heard_at := self._receipts[request.token].get()) is None:
+                        raise _CancelledError
+                    pace.note_receipt(heard_at, self.step_bytes)
+                piece, block = block[:size], block[size:]
+                pace.note_sent(piece.size, time.monotonic(), self.step_bytes)
+                self._link.send(wire.ParcelPiece(request.token, [piece]))
+
+
+def _iter_blocks(content: Iterable[Array], start: int) -> Iterator[Array]:
+    """Yields the bytes from `start` on, in blocks of `BLOCK_BYTES` and a last one."""
+    block = bytearray()
+    for octets in content:
+        rest = octets[start:]
+        start = max(start - octets.size, 0)
+        while rest.size:
+            room = BLOCK_BYTES - len(block)
+            block += rest[:room].data
+            rest = rest[room:]
+            if len(block) == BLOCK_BYTES:
+                yield np.frombuffer(block, np.uint8)
+                block = bytearray()
+    if block:
+        yield np.frombuffer(block, np.uint8)

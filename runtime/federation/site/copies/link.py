@@ -1,0 +1,151 @@
+"""Takes the messages about parcels out of a stage's connection, and checks them.
+
+Requests and receipts go to the `Courier` as they arrive. A parcel for this site is read
+by the training thread, which is idle then: a site accepts one only while it waits for a
+start, so that nothing can replace a checkpoint of a site that trains.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+from diamond.runtime.actors.messages import FieldError, Message, to_typed
+from diamond.runtime.actors.rounds.protocol import Train
+from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.failures import RunError, wrap_os_errors
+from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import shorten_saved
+from diamond.runtime.federation.model_store import SiteStore
+from diamond.runtime.federation.protocol import refuse, require
+from diamond.runtime.federation.results import get_model_step
+from diamond.runtime.federation.site.copies.arrival import build_state
+from diamond.runtime.federation.site.copies.courier import Courier
+from diamond.runtime.federation.site.meter import MeteredLink
+from diamond.runtime.federation.stages import parcels
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.notes import NoteFn, as_warning
+
+
+class CopyLink:
+    """A `Link` that sends and saves parcels, and passes all other messages on.
+
+    Args:
+        link: The connection.
+        study: The planned run.
+        site: The site's index.
+        store: The site's checkpoints.
+        may_copy: Whether the site has agreed to send more than the final model.
+        note: Receives messages for the user.
+    """
+
+    def __init__(
+        self,
+        link: MeteredLink,
+        study: StageStudy,
+        site: int,
+        store: SiteStore,
+        may_copy: bool,
+        note: NoteFn,
+    ) -> None:
+        self._link, self._study, self._store = link, study, store
+        self._may_copy, self._note = may_copy, note
+        self._replica, stage = divmod(site, study.num_stages)
+        self._program = study.get_program(stage).island.program
+        self._stage = parcels.StageParcels(study, stage)
+        self._courier = Courier(link, study, self._stage, note)
+        self._is_waiting = False
+        self._final: tuple[int, str | None] | None = None
+        self._offer: wire.OfferParcel | None = None
+
+    @contextlib.contextmanager
+    def serving(self) -> Iterator[None]:
+        """Answers the requests for parcels until the block ends."""
+        self._link.divert(self._take)
+        try:
+            yield
+        finally:
+            self._link.divert(lambda message: False)
+            self._courier.close()
+
+    def _take(self, message: Message) -> bool:
+        """Handles a message on the connection's thread, or leaves it to `receive`."""
+        with contextlib.suppress(FieldError):
+            match message := to_typed(message, wire.TO_SITE):
+                case wire.AskParcel(purpose=wire.COPY | wire.LAST_COPY | wire.STAGE):
+                    return self._courier.start(message, self._may_copy)
+                case wire.AskParcel(purpose=wire.MODEL):
+                    is_final = (message.step, message.history) == self._final
+                    return is_final and self._courier.start(message, True)
+                case wire.Receipt() | wire.Cancel():
+                    self._courier.hear(message)
+                    return True
+        return False
+
+    def send(self, message: Message) -> None:
+        """Forwards a message."""
+        self._is_waiting |= isinstance(message, protocol.SiteReady)
+        self._courier.step_bytes += message.num_bytes
+        self._link.send(message)
+
+    def receive(self) -> Message:
+        """Returns the next message that is not about a parcel."""
+        while isinstance(message := self._link.receive(), wire.ParcelMessage):
+            require(not isinstance(message, wire.AskParcel), "other parameters")
+            require(self._is_waiting, "the use of a foreign model")
+            with wrap_os_errors("the stage cannot be stored", RunError):
+                if isinstance(message, wire.OfferParcel):
+                    self._open(message)
+                else:
+                    self._add(message)
+        if isinstance(message, protocol.Finish):
+            self._final = get_model_step(message.result), message.history
+        if isinstance(message, Train | protocol.Finish):
+            self._is_waiting = False
+            self._forget_offer()
+        return message
+
+    def _forget_offer(self) -> None:
+        if self._offer:
+            self._offer = None
+            del self._file  # This frees its space on the disk.
+
+    def _open(self, offer: wire.OfferParcel) -> None:
+        """Prepares for a parcel, in place of any that has not arrived in full."""
+        require(0 < offer.step < 2**31, f"the state of step {offer.step:,}")
+        try:
+            self._layouts = self._stage.select(offer.lacks)
+        except ValueError:
+            refuse("the use of a stage of other shapes")
+        self._file = parcels.ParcelFile(self._store.checkpoints.directory)
+        self._offer = offer
+        self._size = parcels.count_parcel_bytes(self._layouts)
+        self._note(title := f"fetching this stage as it was at step {offer.step:,}")
+        self._gauge = Gauge(title, self._size, self._note)
+        self._save_if_whole(offer)
+
+    def _add(self, piece: wire.ParcelMessage) -> None:
+        if self._offer is None or piece.token != self._offer.token:
+            refuse("the use of a foreign model")
+        fits = self._file.num_bytes + piece.num_bytes <= self._size
+        has_bytes = piece.layouts == [("uint8", (piece.num_bytes,))]
+        require(fits and has_bytes, "the use of a stage of other shapes")
+        self._file.append(piece.arrays[0])
+        self._gauge.add(piece.num_bytes)
+        self._link.send(wire.Receipt(piece.token))
+        self._save_if_whole(self._offer)
+
+    def _save_if_whole(self, offer: wire.OfferParcel) -> None:
+        if self._file.num_bytes < self._size:
+            return
+        trained = self._file.unpack(self._layouts)
+        try:
+            state = build_state(self._program, self._replica, offer, trained)
+        except parcels.DamagedParcelError as error:
+            self._note(as_warning(f"the stage is damaged, and is not used: {error}"))
+            self._link.send(wire.Cancel(offer.token))
+            return
+        finally:
+            self._forget_offer()
+        self._store.adopt(state, offer.history, offer.kept_step)
+        saved = shorten_saved(self._store.list_histories())
+        self._link.send(wire.Stored(offer.token, saved))

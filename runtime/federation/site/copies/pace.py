@@ -1,0 +1,53 @@
+"""Chooses how much of a parcel may be under way, so that the steps hardly wait for it.
+
+A step's message cannot overtake what the network has queued already. So the bytes
+without a receipt, the *window*, grow only while receipts come back nearly as fast as
+the fastest did, and shrink as soon as a queue forms.
+"""
+
+import math
+from collections import deque
+
+from diamond.runtime.federation.parcel_protocol import MAX_PIECE_BYTES, PIECES_IN_FLIGHT
+
+MIN_PIECE_BYTES = 2**12
+# A copy may delay a step's message by this long. A parcel for which somebody waits
+# keeps a longer queue, so that the link is never idle.
+COPY_DELAY_SECONDS, URGENT_DELAY_SECONDS = 0.02, 0.5
+# If the steps fill the link, a copy still gets this share of the bytes, and so ends.
+COPY_SHARE = 0.02
+
+
+class Pace:
+    """The window of one parcel.
+
+    Each method takes the time in seconds, and the bytes that the site has sent so far
+    for its steps.
+    """
+
+    def __init__(self, is_urgent: bool) -> None:
+        self._delay = URGENT_DELAY_SECONDS if is_urgent else COPY_DELAY_SECONDS
+        self._share = 1.0 if is_urgent else COPY_SHARE
+        self._least = self._window = MIN_PIECE_BYTES * (16.0 if is_urgent else 1.0)
+        self._fastest = math.inf
+        self._in_flight = deque[tuple[int, float, int]]()
+
+    @property
+    def piece_bytes(self) -> int:
+        """The size of the next piece, or 0 if a receipt has to come first."""
+        size = max(int(self._window / PIECES_IN_FLIGHT), MIN_PIECE_BYTES)
+        sizes = [size, *(x for x, _, _ in self._in_flight)]
+        return size * (len(sizes) <= PIECES_IN_FLIGHT and sum(sizes) <= self._window)
+
+    def note_sent(self, size: int, now: float, step_bytes: int) -> None:
+        """Notes that a piece has left."""
+        self._in_flight.append((size, now, step_bytes))
+
+    def note_receipt(self, now: float, step_bytes: int) -> None:
+        """Adapts the window to the time that the oldest piece has taken."""
+        _, sent_at, earlier_bytes = self._in_flight.popleft()
+        self._fastest = min(self._fastest, now - sent_at)
+        has_queued = now - sent_at > self._fastest + self._delay
+        window = self._window * (0.8 if has_queued else 1.15)
+        least = max(self._least, self._share * (step_bytes - earlier_bytes))
+        self._window = min(max(window, least), PIECES_IN_FLIGHT * MAX_PIECE_BYTES)

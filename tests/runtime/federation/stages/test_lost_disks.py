@@ -1,0 +1,150 @@
+"""A served pipeline goes on from the coordinator's copy, also with other stages."""
+
+import contextlib
+import shutil
+import signal
+from functools import partial
+
+import numpy as np
+import pytest
+
+from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.failures import RunInterruptedError, SetupError
+from diamond.runtime.federation.coordinator import serve
+from diamond.runtime.federation.coordinator.copies.shelf import Shelf
+from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.site.audit import summarize_audit
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.training.saving.saved_weights import read_weights
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.stages import BOUND, simulate, write_scheme
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill
+
+pytestmark = [pytest.mark.usefixtures("fp64"), pytest.mark.slow]
+LORA = "adapt = lora(rank = 2); average = ema(decay = 0.9); checkpoint = 2"
+
+
+class Group(Consortium):
+    """A study in which a killed site loses its disk, and is invited again."""
+
+    def __init__(self, folder, monkeypatch, num_sites=None, **settings):
+        text = write_scheme(folder, **settings)
+        super().__init__(folder, text, monkeypatch, num_sites)
+        for name in ("all", "site0"):
+            shutil.copy(folder / "words.txt", folder / name)
+        write, self.signals, self.former = Shelf.write, [], {}
+
+        def write_and_tell(shelf, uploads, tokenizer):
+            write(shelf, uploads, tokenizer)
+            self.coordinator.note(f"has copy {uploads[0].entry[0]}.")
+
+        monkeypatch.setattr(Shelf, "write", write_and_tell)
+        recording = partial(contextlib.nullcontext, self.signals)
+        monkeypatch.setattr(serve, "record_stop_signals", recording)
+
+    def after_copy(self, site, step, action=lambda: None):
+        """Holds a site's training thread in the next step until `step` is copied."""
+        wait = partial(self.coordinator.wait_for, f"has copy {step}.")
+        self.sites[site].at[step + 1] = lambda: wait() or action()
+
+    def join_until_done(self, site, policy=None):
+        while True:
+            try:
+                return self.join(site)
+            except KilledError:
+                self.site_dir(site).rename(self.folder / f"lost{site}")
+                self.former[site] = self.invitations.pop(site)
+            except SetupError as error:
+                if "join again to see it" not in str(error):
+                    raise
+
+    def stop_at(self, step, **options):
+        self.coordinator.at[step] = lambda: self.signals.append(signal.SIGINT)
+        with pytest.raises(RunInterruptedError):
+            self.serve(**options)
+        self.signals.clear()
+
+    def list_starts(self):
+        return [x["step"] for x in iter_events(self.run_dir, ["begun"])]
+
+    def assert_equal_to_launch(self, text, bound=0.0):
+        launched = simulate(text, self.folder / "all", self.folder / "all" / "run")
+        step = read_run(self.run_dir).step
+        expected = read_weights(launched.job.store.checkpoints, step)
+        found = read_weights(CheckpointReader(self.run_dir / "checkpoints"), step)
+        assert found.keys() == expected.keys()
+        for name, array in expected.items():
+            np.testing.assert_allclose(found[name], array, 0, bound, err_msg=name)
+
+
+def test_lora_keeps_its_bits_although_each_site_loses_its_disk(tmp_path, monkeypatch):
+    def look_and_return():
+        run = read_run(group.run_dir)
+        assert (run.step, "embed" in run.tensors) == (6, True)
+        # The machine that was replaced has its key and a checkpoint, but no way in.
+        (tmp_path / "site2").mkdir()
+        group.sites.append(group.sites[1])
+        (tmp_path / "lost1").rename(group.site_dir(2))
+        group.invitations[2] = group.former[1]
+        with pytest.raises(RefusedError, match="revoked or replaced"):
+            group.join(2)
+
+    group = Group(tmp_path, monkeypatch, train=LORA, steps=9)
+    group.after_copy(1, 2, kill)
+    group.after_copy(0, 4, kill)
+    group.after_copy(0, 6, look_and_return)
+    group.train()
+    assert group.list_starts() == [0, 2, 4]
+    assert group.coordinator.count("from the copy") == 2
+    group.assert_equal_to_launch(group.text)
+    audit = summarize_audit(group.site_dir(1))
+    assert "may pass on to another site" in audit["agreed"][0]["text"]
+    assert 2 <= audit["sent"]["copy"]["messages"] <= 3
+
+
+def test_a_damaged_copy_gives_way_to_the_one_before(tmp_path, monkeypatch):
+    def damage_and_kill():
+        files = group.run_dir.glob("checkpoints/step-00000004/**/c/0/0")
+        (file := max(files)).write_bytes(b"x" + file.read_bytes()[1:])
+        kill()
+
+    group = Group(tmp_path, monkeypatch, train=LORA, steps=9)
+    group.after_copy(0, 2)
+    group.after_copy(1, 4, damage_and_kill)
+    group.train()
+    assert group.list_starts()[-1] == 2
+    assert group.coordinator.count("step 4 is corrupt") == 1
+    group.assert_equal_to_launch(group.text)
+
+
+def test_a_stopped_run_goes_on_with_a_third_stage(tmp_path, monkeypatch):
+    group = Group(tmp_path, monkeypatch, 3, layers=3, model="tied = true", steps=9)
+    text, futures = group.text, group.start_sites(sites=[0, 1])
+    group.stop_at(3)
+    step = read_run(group.run_dir).step
+    group.text = text.replace("stage = 2", "stage = 3")
+    group.coordinator.notes.clear()
+    futures += group.start_sites(sites=[2])
+    group.serve()
+    assert [x.result(PATIENCE).steps for x in futures] == [9] * 3
+    assert group.list_starts() == [0, step] and step >= 3
+    group.assert_equal_to_launch(text, BOUND)
+
+
+def test_a_pipeline_gains_a_replica_and_an_average(tmp_path, monkeypatch):
+    group = Group(tmp_path, monkeypatch, 4, steps=12, train="checkpoint = 2")
+    futures = group.start_sites(sites=[0, 1])
+    group.stop_at(2)
+    step = read_run(group.run_dir).step
+    text = group.text.replace("stage = 2", "site = 2; stage = 2")
+    text = text.replace("checkpoint = 2", "checkpoint = 2; average = ema(decay = 0.9)")
+    group.text = text + "replicas over site { include full_link }"
+    group.coordinator.notes.clear()
+    futures += group.start_sites(sites=[2, 3])
+    group.after_copy(3, 8, kill)
+    group.serve(num_hosts=4, may_change=True)
+    assert [x.result(PATIENCE).steps for x in futures] == [12] * 4
+    assert group.list_starts() == [0, step, 8]
+    losses = [np.mean(x["losses"]) for x in iter_events(group.run_dir, ["met"])]
+    assert max(losses[step:]) < losses[0]
