@@ -54,18 +54,25 @@ class SiteStore:
         store: The site's checkpoints, with its present settings.
         program: The program of the site's replica or stage.
         scheme: The scheme, with any pipeline.
+        initial: The initial state, if the caller has made it already.
 
     Attributes:
         checkpoints: The underlying files.
     """
 
-    def __init__(self, store: RunStore, program: Program, scheme: Scheme) -> None:
+    def __init__(
+        self,
+        store: RunStore,
+        program: Program,
+        scheme: Scheme,
+        initial: State | None = None,
+    ) -> None:
         self._store, self.checkpoints = store, store.checkpoints
         self._program, self._place = program, ReplicaPlace(program)
         self._scheme = scheme
         self._outdated_steps = set[int]()  # those from before a change of settings
         copies.restore_backups(store.run.checkpoints)
-        store.allow_non_finite_of(self._place.init())
+        store.allow_non_finite_of(initial or self._place.init())
 
     def discard(self) -> None:
         """Deletes the checkpoints of a run that has gone back to its start."""

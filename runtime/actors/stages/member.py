@@ -6,6 +6,7 @@ import jax
 
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import to_typed
 from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.actors.rounds.member import RoundMember
@@ -29,8 +30,12 @@ def ask_for_host(link: Link) -> int:
     return message.host
 
 
-def warm_up_stage(job: StageJob, program: StageProgram) -> None:
+def warm_up_stage(
+    job: StageJob, program: StageProgram, initial: State | None = None
+) -> None:
     """Compiles a stage's program by running it, so that its first step delays nobody.
+
+    This uses up the `initial` state, which is made here unless the caller has one.
 
     Raises:
         InvalidSchemeError: If the stage cannot be compiled for this model.
@@ -38,7 +43,7 @@ def warm_up_stage(job: StageJob, program: StageProgram) -> None:
     own = program.island.program
     with wrap_value_errors():
         limit_kept_memory(sum(x.elements for x in find_frozen_tensors(own.plan)))
-        state = own.init(jax.random.key(job.session.scheme.train.seed))
+        state = initial or own.init(jax.random.key(job.session.scheme.train.seed))
         program.warm_up(state, job.read_shard(0))
 
 

@@ -251,6 +251,9 @@ class StageServing(Serving[StageStudy]):
         """Says how the model is cut and evaluated. Sites with data make the checks."""
         for line in (*describe_stages(study.job), *study.budget.describe()):
             note(line)
+        for stage in range(study.num_stages):
+            for line in study.describe_files(stage):
+                note(line)
 
 
 def _find_inner_pipeline(scheme: Scheme) -> HostedPipeline | None:

@@ -66,7 +66,9 @@ def _open_study(
             own=own.data if own else None,
             rules=rules,
         )
-        base.check_weights(study.list_unread(state.identity.site))
+        # The cut, and so the files that each site needs, follow from the data's shapes.
+        # A site with data therefore describes it even while it lacks its own files.
+        base.check_weights(study.list_unread(site), may_lack=own is not None)
         study.known_tokenizer = state.tokenizer
         state.agree(hosted.scheme, (study.session.data, study), None)
         return study
@@ -117,6 +119,10 @@ class StageSite:
         study, site = _open_study(state, link, hosted, rules), state.identity.site
         self._state, self._progress = state, state.progress
         self.study, self._site, self._stage = study, site, site % study.num_stages
+        for line in study.describe_files(self._stage):
+            self._progress.note(line)
+        base = state.open_base(hosted.scheme)
+        study.base_digests = base.check_weights(study.list_unread(site))
         self._program = study.get_program(self._stage)
         self._own = self._program.island.program
         sent = [*list_stage_disclosures(study, site), *state.dialog.optional]
@@ -127,7 +133,9 @@ class StageSite:
             meta=study.meta | about,
             frozen_tensors=find_frozen_tensors(self._own.plan),
         )
-        self._store = SiteStore(store, self._own, study.job.hosted.scheme)
+        # Loading a large stage takes minutes, so the warm-up uses the same state.
+        initial = study.init(self._stage)
+        self._store = SiteStore(store, self._own, study.job.hosted.scheme, initial)
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
         self.max_bytes = max(posted, study.count_result_bytes(self._stage))
@@ -139,7 +147,7 @@ class StageSite:
             self._progress.note(f"this site is {place}")
         self._progress.note(describe_stages(self.study.job)[self._stage])
         with self._progress.show_activity("compiling"):
-            warm_up_stage(self.study.job, self._program)
+            warm_up_stage(self.study.job, self._program, initial)
 
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""

@@ -38,6 +38,7 @@ from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.posts import Allowance, Timetable, plan_posts
 from diamond.runtime.federation.stages.readers import list_readers
 from diamond.runtime.federation.study import BaseStudy, count_bytes, sketch_arrays
+from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.schedule import crosses_multiple
 
@@ -92,7 +93,7 @@ def plan_stages(
     # One replica's files do not tell the length of an epoch, or all classes.
     has_files = has_private_files(scheme)
     options["user_data"] = data if own is None or has_files else own
-    options |= {"force_virtual": is_traced, "note": note}
+    options |= {"force_virtual": is_traced, "note": note, "may_lack_shards": True}
     session = open_joined_session(hosted, root, **options)
     if has_files:
         sizes = tuple(size for size, _ in description["files"])
@@ -219,6 +220,18 @@ class StageStudy(BaseStudy):
         paths = {path for part in parts for path in part.paths}
         own = parts[site % self.num_stages].paths
         return {path.replace("/", ".") for path in paths.difference(own)}
+
+    @cached_property
+    def shards(self) -> Shards:
+        """The files of any pretrained weights."""
+        return Shards(self.session.scheme, self.session.root)
+
+    def describe_files(self, stage: int) -> list[str]:
+        """Returns a line with a stage's files of weights, if the model has several."""
+        if len(self.shards.list_files()) < 2:
+            return []
+        files = self.shards.name_files(self.list_unread(stage))
+        return [f"of the pretrained weights, stage {stage} reads only {files}"]
 
     def init(self, stage: int) -> State:
         """Returns the initial state of a stage, and reads only its weights."""

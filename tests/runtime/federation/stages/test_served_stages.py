@@ -152,9 +152,9 @@ def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch)
     study = open_study(tmp_path, monkeypatch, train="clip = 0.5; checkpoint = 2")
     compiled, warm_up = Counter(), stage_site.warm_up_stage
 
-    def count_and_warm_up(job, program):
+    def count_and_warm_up(job, program, initial):
         compiled[program.part.blocks.start] += 1
-        warm_up(job, program)
+        warm_up(job, program, initial)
 
     monkeypatch.setattr(stage_site, "warm_up_stage", count_and_warm_up)
     study.sites[1].at[3], study.coordinator.at[5] = kill, kill
