@@ -95,7 +95,7 @@ ROOMS = {
     ),
     "runtime/federation": (
         *("network", "parcel_protocol", "cuts"),
-        *("protocol", "record", "changes", "results", "robust"),
+        *("protocol", "record", "memo", "changes", "results", "robust"),
         *("summaries", "base_copies", "pieces", "backlog", "relay", "link_bytes"),
         *("study", "inputs", "growth", "model_store", "branches", "expectations"),
         *("model_transfer", "masks", "stages", "disclosure", "site", "coordinator"),

@@ -114,6 +114,23 @@ class Offer(Message, kind="scheme"):
     plugins: dict[str, Any] = field(kw_only=True)
 
 
+class Recall(Message, kind="recall"):
+    """A coordinator that is being rebuilt answers Hello with this, and not an Offer."""
+
+
+class Remains(Message, kind="remains"):
+    """A site answers Recall with what it has of a run. All fields may be empty.
+
+    `run` and `restarts` are as in `Offer`, and `saved` is as in `SiteReady`. `memo` is
+    the site's copy of the lost record; see `memo.py`.
+    """
+
+    run: str
+    restarts: int
+    saved: list[list[Any]]
+    memo: dict[str, Any]
+
+
 class Fetch(Message, kind="fetch"):
     """A site asks for a part of an imported model's file, from byte `start` on.
 
@@ -358,11 +375,11 @@ _BOTH_WAYS = index_kinds(Piece, Post, SendModel, Model, Decline)
 FROM_SITE = _BOTH_WAYS | index_kinds(
     *(Hello, Fetch, Scan, Summary, RosterKeys, Seals, Moments, Keys, SiteReady),
     *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
-    *(Measured, Contribute, Passed),
+    *(Measured, Contribute, Remains, Passed),
 )
 FROM_SITE |= parcel_protocol.FROM_SITE
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
-TO_SITE = _BOTH_WAYS | TO_MEMBER | parcel_protocol.TO_SITE
+TO_SITE = _BOTH_WAYS | TO_MEMBER | index_kinds(Recall) | parcel_protocol.TO_SITE
 TO_SITE |= index_kinds(Offer, FilePart, Gathered, Lap, Means, Finish, Bye)
 
 

@@ -185,7 +185,7 @@ def read_record(run_dir: Path) -> Record:
     Raises:
         SetupError: If the file is damaged.
     """
-    remedy = "restore it from a backup, or start anew in another directory with --out"
+    remedy = "restore it from a backup, or serve with --rebuild and another --out"
     return _read(run_dir, RECORD_FILE, Record, MAX_RECORD_BYTES, remedy)
 
 
@@ -203,6 +203,8 @@ class SiteFile:
             contents.
         num_restarts: The value of `Record.num_restarts` under which the site's
             checkpoints were trained.
+        coordinator: Stands for the key of the coordinator that the site follows. Files
+            before version 4 lack it.
     """
 
     run: str = ""
@@ -211,6 +213,7 @@ class SiteFile:
     result: dict[str, Any] | None = None
     salt: str = field(default_factory=secrets.token_hex)
     num_restarts: int = 0
+    coordinator: str = ""
 
     def __post_init__(self) -> None:
         check_type(int, self.bytes)

@@ -29,6 +29,7 @@ FROM_SITE = (
     '{"kind": "parcel", "token": 7, "lacks": [], "inputs": 0}',
     '{"kind": "stored", "token": 7, "saved": [[2, "a"]]}',
     '{"kind": "hello", "version": "0.3.0"}',
+    '{"kind": "remains", "run": "5f", "restarts": 0, "saved": [], "memo": {}}',
     '{"kind": "fetch", "name": "graph.json", "start": 0, "token": ""}',
     '{"kind": "scan", "value": [["a"], []], "mark": ""}',
     '{"kind": "roster", "value": ["02", "ab", "0", "30"], "mark": ""}',
@@ -91,6 +92,7 @@ TO_SITE = (
     '{"kind": "model"}',
     '{"kind": "decline"}',
     '{"kind": "bye"}',
+    '{"kind": "recall"}',
     f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "generation": 3}}',
     _ASSIGN,
 )

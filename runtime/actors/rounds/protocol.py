@@ -165,6 +165,7 @@ class Instruct(Message):
         keys: Under masks, the offers of all sites, in the first round of a history.
             `federation/masks/keys.py` checks them.
         generation: For a team of several hosts, the number that its posts carry.
+        memo: In a served run, any news of the record; see `federation/memo.py`.
     """
 
     instruction: Instruction
@@ -172,6 +173,7 @@ class Instruct(Message):
     history: str | None = None
     keys: Any = None
     generation: int | None = None
+    memo: dict[str, Any] | None = None
 
 
 class Train(Instruct, kind="train"):

@@ -12,6 +12,7 @@ Start reading at `serve_sites` in `serve.py`, which takes a run through these st
    they save if the scheme does not.
 3. `handover.py` fetches from the sites what `final_model.py` needs, and lets them go.
 
+If the run's record is lost, `rebuild.py` first recovers it from the sites.
 `serving.py` chooses once between what replicas and stages need, such as
 `stage_questions.py`. `roster.py` publishes which sites are connected.
 """

@@ -7,7 +7,7 @@ from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import Expectations, Expected, accept_any
 
-_EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
+EXPECT_HELLO = Expected(protocol.Hello.kind, {"version": accept_any})
 
 
 @dataclass
@@ -27,16 +27,18 @@ class Guest:
         warnings: The warnings about the site's data, which go out with each answer.
         offer: The site's latest public keys for the masks of the rounds.
         is_dismissed: Whether the site has been told that it may leave.
+        memo: What this connection has told the site of the record.
         base: The digests of the pretrained parameters that a stage has reported.
     """
 
     connection: int
     site: int
-    owed: Expectations = field(default_factory=lambda: Expectations(_EXPECT_HELLO))
+    owed: Expectations = field(default_factory=lambda: Expectations(EXPECT_HELLO))
     awaits: str | None = None
     saved: list[list[Any]] | None = None
     dropped_for: LossReason = ""
     warnings: list[str] = field(default_factory=list)
     offer: list[str] = field(default_factory=list)
     is_dismissed: bool = False
+    memo: dict[str, Any] = field(default_factory=dict)
     base: dict[str, str] = field(default_factory=dict)

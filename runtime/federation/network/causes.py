@@ -104,7 +104,8 @@ def explain_failure(
         return ForeignServerError(
             f"the certificate of {coordinator} does not match the invitation's "
             "fingerprint: another run or program answers there, such as a network's "
-            "login page, or a proxy inspects TLS"
+            "login page, or a proxy inspects TLS; if the coordinator was rebuilt, run "
+            "`diamondc join NEW_INVITATION` with the same --out instead"
         )
     cause = clean_text(details)
     for pattern, text in (*(_PROXY_CAUSES if proxy else ()), *_DIRECT_CAUSES):

@@ -97,7 +97,7 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
         except ForeignServerError as error:
             # Nothing has shown yet that this invitation ever led to its coordinator.
             advice = "ask for a new invitation, or exempt the address from inspection"
-            raise RefusedError(f"{error}; {advice}") from None
+            raise RefusedError(f"{error}; otherwise, {advice}") from None
     elif renews:
         with contextlib.suppress(ConnectionError):
             pem = _request_certificate(invited, root, key)
@@ -343,6 +343,11 @@ class Connection:
         not the messages that are still queued.
         """
         return self._stream.num_sent_bytes
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a large message has begun to cross, and has not done so in full."""
+        return self._stream.transfers.is_under_way
 
     def send(self, message: Message) -> None:
         """Queues a message without blocking, or drops it if the connection is lost."""

@@ -21,6 +21,7 @@ The member talks to the coordinator through a stack of *links*. Each has `send` 
     meter.py          counts and logs what leaves, and decodes what arrives
 
 `state.py` keeps the site's identity, files and logs from one connection to the next.
+`succession.py` hands the run to a coordinator that replaces a lost one.
 `rehearsal.py` runs the checks of the first stage without a coordinator, and
 `compilation_cache.py` spares a restarted site its compilation.
 """

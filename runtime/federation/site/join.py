@@ -42,7 +42,7 @@ from diamond.runtime.federation.protocol import QuotaError, refuse, require
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.relay import PiecewiseLink
 from diamond.runtime.federation.results import decode_result, get_model_step
-from diamond.runtime.federation.site import farewell
+from diamond.runtime.federation.site import farewell, succession
 from diamond.runtime.federation.site.audit import copy_consents
 from diamond.runtime.federation.site.catch_up import CatchUpLink
 from diamond.runtime.federation.site.duties import SiteDuties
@@ -182,7 +182,7 @@ class _Site:
                         link.send(protocol.Fail(protocol.classify_failure(error)))
                     raise
         finally:
-            state.meter.count(link.num_bytes)
+            link.settle()
 
     def _check_size(self, header: dict[str, Any], layouts: Layouts) -> None:
         if count_bytes(layouts) > self._max_bytes:
@@ -191,7 +191,10 @@ class _Site:
     def _attend(self, link: MeteredLink) -> dict[str, Any]:
         """Greets the coordinator, trains to the end, and returns the run's result."""
         link.send(protocol.Hello(protocol.read_version()))
-        if not isinstance(offer := link.receive(), protocol.Offer):
+        if isinstance(offer := link.receive(), protocol.Recall):
+            self._backoff = 1.0
+            succession.answer_recall(self._state, link)
+        if not isinstance(offer, protocol.Offer):
             refuse("work before it had sent a scheme")
         self._check_offer(offer)
         self._backoff = 1.0
@@ -203,6 +206,7 @@ class _Site:
 
     def _check_offer(self, offer: protocol.Offer) -> None:
         """Checks an offer, and drops what the site has compiled for another one."""
+        succession.check_coordinator(self._state, offer)
         study = self._training.study if self._training else None
         if not self._state.take_offer(offer, study):
             self._training = None

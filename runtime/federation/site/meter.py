@@ -10,9 +10,12 @@ import contextlib
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Array, Message, RawMessage
+from diamond.runtime.actors.rounds.protocol import Train
+from diamond.runtime.federation.memo import keep_news
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.parcel_protocol import ParcelPiece
 from diamond.runtime.federation.protocol import QuotaError, decode_at_site
@@ -38,7 +41,7 @@ class Meter:
     """
 
     def __init__(self, site_file: SiteFile, run_dir: Path) -> None:
-        self._file, self._run_dir = site_file, run_dir
+        self._file, self.run_dir = site_file, run_dir
         self.policies: Mapping[Path, Policy] = {}
         self.num_bytes = site_file.bytes
 
@@ -60,7 +63,7 @@ class Meter:
     def close(self) -> None:
         """Records the run's total without what was reserved in advance."""
         self._file.bytes = self.num_bytes
-        self._file.write(self._run_dir)
+        self._file.write(self.run_dir)
 
     def _record(self, total: int) -> None:
         """Stores `total` and updates the daily counts, or raises `QuotaError`."""
@@ -68,7 +71,7 @@ class Meter:
         if refusal := charge_bytes(self.policies, self.num_bytes, recorded, total):
             raise QuotaError(refusal)
         self._file.bytes = total
-        self._file.write(self._run_dir)
+        self._file.write(self.run_dir)
 
 
 class MeteredLink:
@@ -77,6 +80,7 @@ class MeteredLink:
     def __init__(self, connection: Connection, meter: Meter, audit: AuditLog) -> None:
         self._connection, self._meter, self._audit = connection, meter, audit
         self._earlier_bytes = meter.num_bytes
+        self._memo: dict[str, Any] = {}
         self._lock = threading.Lock()
 
     @property
@@ -102,6 +106,14 @@ class MeteredLink:
         """Lets `take` have some messages as they arrive, before they are decoded."""
         self._connection.divert(take)
 
+    def settle(self) -> None:
+        """Brings the meter up to date, once the connection has ended."""
+        self._meter.count(self.num_bytes)
+        # A message was counted in full before it was sent. The rest of a transfer has
+        # not left, and counts when a later connection sends it.
+        if self._connection.is_transferring:
+            self._meter.num_bytes = self.num_bytes
+
     def expect(self, kind: str) -> None:
         """Keeps the next message of a kind on disk, so that it outlasts a restart."""
         self._connection.expect(kind, kind)
@@ -123,5 +135,8 @@ class MeteredLink:
         return self._connection.has_message()
 
     def receive(self) -> Message:
-        """Waits for the coordinator's next message, and decodes its fields."""
-        return decode_at_site(self._connection.receive())
+        """Waits for the coordinator's next message, decodes it, and keeps any memo."""
+        message = decode_at_site(self._connection.receive())
+        if isinstance(message, Train) and message.memo:
+            keep_news(self._meter.run_dir, self._memo, message.memo)
+        return message

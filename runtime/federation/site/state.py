@@ -31,7 +31,6 @@ from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start
 
 
@@ -116,12 +115,10 @@ class SiteState:
         """Takes in an offer, and returns whether the site's `study` is still valid.
 
         Raises:
-            SetupError: If the run or its plugins are not the expected ones, or the
+            SetupError: If the offer's plugins are not the expected ones, or the
                 offer differs from the first one in more than a lower learning rate.
         """
         file, dialog = self.file, self.dialog
-        if file.accepted and file.run != offer.run:
-            raise SetupError(f"{self.run.path} has another run; {WAY_OUT}")
         check_plugins(offer.plugins, self.options.plugins)
         self.follow_origin(offer.origin)
         check_tokenizer(study, offer.tokenizer)

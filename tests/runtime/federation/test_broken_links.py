@@ -1,7 +1,9 @@
 """A served run gets its model over a link that breaks, or says that it has none."""
 
 import shutil
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from benchmarks.common.breaking_link import BreakingLink
@@ -10,8 +12,11 @@ from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network import frames, transfers
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
-from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.protocol import Model, QuotaError
+from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site import join
+from diamond.runtime.federation.site.meter import Meter
+from tests.helpers.hubs import allow, serving
 from tests.helpers.studies import PATIENCE, Consortium, write_scheme
 
 LOCAL = "consistency = local(every = 2)"
@@ -53,6 +58,22 @@ def test_a_run_ends_with_its_model_although_no_connection_lasts(study, monkeypat
     assert count_pieces("receiving weights") == [20, 23]
     assert sum(x.endswith("has connected") for x in study.coordinator.notes) == 3
     assert not list(study.folder.glob("**/arriving"))
+
+
+def test_the_unsent_rest_of_an_upload_is_not_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr(frames, "FIRST_WINDOW_BYTES", 2**13)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 2**10)
+    monkeypatch.setattr(transfers, "LARGE_BYTES", 2**12)
+    lose_connection_once(monkeypatch, "receiving weights")
+    meter = Meter(SiteFile(), tmp_path)
+    with serving(tmp_path) as run, run.connected(run.enroll(0)) as (near, _):
+        link = join.MeteredLink(near, meter, SimpleNamespace(add_message=allow))
+        link.send(Model([np.zeros(1_000_003, np.uint8)]))
+        assert meter.num_bytes > 1_000_003
+        with pytest.raises(ConnectionError):
+            link.receive()
+    link.settle()
+    assert 20 * 2**10 < meter.num_bytes < 100_000
 
 
 def test_a_coordinator_without_the_model_fails_and_gets_it_later(study, monkeypatch):

@@ -1,0 +1,271 @@
+"""Rebuilds the record of a lost coordinator from what its sites have.
+
+`serve --rebuild` first opens its port only to collect each site's *remains*: the list
+of its checkpoints, and its copy of the record (`../memo.py`). A site may be empty, or
+have been away for days, so no record is written until all have answered. The newest
+memo then says which checkpoints count. After that, the run resumes like any other.
+"""
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.runtime.actors.event_loop import POLL_SECONDS
+from diamond.runtime.actors.messages import RawMessage, index_kinds, to_typed
+from diamond.runtime.failures import RunInterruptedError, SetupError
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.coordinator.guest import EXPECT_HELLO
+from diamond.runtime.federation.expectations import Expectations, Expected, accept_any
+from diamond.runtime.federation.memo import MEMO_FILE, SCHEME_FILE, SHARED, Memo
+from diamond.runtime.federation.network.addresses import parse_address
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.hub import Event, Hub
+from diamond.runtime.federation.protocol import SUMMARY, Remains
+from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.hub.pretrained.pins import write_pin
+from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.system.notes import NoteFn
+from diamond.runtime.system.stop_signals import record_stop_signals
+from diamond.runtime.training.metrics import CONVERGED, MetricsLog
+
+_EXPECT_REMAINS = Expected(
+    Remains.kind, dict.fromkeys(("run", "restarts", "saved", "memo"), accept_any)
+)
+
+
+class IncompleteError(Exception):
+    """The sites' answers do not make a record yet. The text says what is missing."""
+
+
+def rebuild_record(
+    scheme: Scheme,
+    run: RunDirectory,
+    listen: str,
+    timeout: float,
+    min_sites: int | None,
+    note: NoteFn,
+) -> None:
+    """Gives `run` the record of the sites' run, unless it has a run by now.
+
+    `listen`, `timeout` and `min_sites` are as in `ServeOptions`.
+
+    Raises:
+        SetupError: If the scheme has masks, or fewer sites than the sites' run.
+        RunInterruptedError: If a signal came before enough sites had answered.
+    """
+    if is_masked(scheme):
+        raise SetupError(
+            "a run with masked sums cannot be rebuilt, since its sites know each other "
+            "by keys from the lost coordinator: restore its directory from a backup, "
+            "or start anew without --rebuild"
+        )
+    record = read_record(run.path)
+    if record.saved or record.num_restarts or run.list_saved_steps():
+        return
+    # Only the sites know the run's `--hosts`, so the larger number can be invited.
+    hosted = find_hosted_pipeline(scheme)
+    num_sites = hosted.num_hosts if hosted else scheme.mesh[0].size
+    authority = Authority.create(
+        run.path, name=scheme.name, num_sites=num_sites, address=listen
+    )
+    run.write_info(scheme.name, num_members=num_sites)
+    answers = Answers(num_sites, min_sites, partial(label_sites, run.path))
+    owed: dict[int, Expectations] = defaultdict(partial(Expectations, EXPECT_HELLO))
+
+    def check(connection: int, site: int, *message: Any) -> None:
+        owed[connection].check(*message)
+
+    with (
+        Hub(authority, listen, check=check, timeout=timeout, note=note) as hub,
+        record_stop_signals() as signals,
+    ):
+        address = parse_address(listen)._replace(port=hub.port)
+        note(
+            f"listening on {address} to rebuild a run; invite each site under its old "
+            f"number with `diamondc invite {run.path} --site N`, and have it join with "
+            "its old directory as --out"
+        )
+        while not signals:
+            if (event := hub.receive(POLL_SECONDS)) is None:
+                continue
+            try:
+                if remains := _hear(event, hub, authority, owed, note):
+                    answers.add(event.site, remains)
+                    step = answers.write_record(run)
+                    note(f"rebuilt the run at step {step:,}; the sites connect again")
+                    return
+            except IncompleteError as error:
+                note(str(error))
+            except ValueError as error:
+                hub.drop(event.connection, str(error))
+    raise RunInterruptedError("stopped; the same command rebuilds the run", signals[0])
+
+
+def _hear(
+    event: Event,
+    hub: Hub,
+    authority: Authority,
+    owed: Mapping[int, Expectations],
+    note: NoteFn,
+) -> Remains | None:
+    """Handles an event, and returns any remains. `ValueError` drops the site."""
+    connection, site, content = event
+    name = f"site {authority.label(site)}"
+    if isinstance(content, str):
+        note(f"{name} {content}")
+        return None
+    match to_typed(content, protocol.FROM_SITE):
+        case protocol.Hello(version):
+            if version != (own := protocol.read_version()):
+                raise ValueError(f"has another version of Diamond: install {own}")
+            owed[connection].expect([_EXPECT_REMAINS])
+            hub.send(connection, protocol.Recall())
+        case protocol.Fail(cause):
+            # The user may have named the wrong directory, and can then try another.
+            authority.mark_invitation(site, "returned")
+            note(f"{name} {protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
+        case Remains(saved=saved) as remains:
+            authority.mark_invitation(site, "held")
+            note(f"{name} has {'' if saved else 'no '}checkpoints")
+            return remains
+    return None
+
+
+def _are_pairs(pairs: list[list[Any]], second: type) -> bool:
+    """Returns whether each item is a step and a value of the `second` type."""
+    return all([*map(type, pair)] == [int, second] and pair[0] >= 0 for pair in pairs)
+
+
+class Answers:
+    """Keeps each site's latest remains, and decides what record they make.
+
+    Args:
+        max_sites: The most sites that the served scheme can have.
+        min_sites: If so many sites have checkpoints, the others are not waited for.
+        label: Formats sites' numbers with their names.
+    """
+
+    def __init__(
+        self, max_sites: int, min_sites: int | None, label: Callable[..., str]
+    ) -> None:
+        self._max_sites, self._min_sites, self._label = max_sites, min_sites, label
+        self._remains: dict[int, Remains] = {}
+        self._memos: dict[int, Memo] = {}
+
+    def add(self, site: int, remains: Remains) -> None:
+        """Replaces a site's answer, or raises `ValueError` if it is malformed."""
+        if not _are_pairs(remains.saved, str):
+            raise ValueError("sent a malformed list of checkpoints")
+        self._memos.pop(site, None)
+        if remains.memo:
+            self._memos[site] = _parse_memo(remains.memo)
+        self._remains[site] = remains
+
+    def write_record(self, run: RunDirectory) -> int:
+        """Stores the record and what goes with it, and returns its latest step.
+
+        Raises:
+            IncompleteError: If a further answer, or another one, is needed.
+        """
+        memo = self._choose_memo()
+        record = Record(**{name: getattr(memo, name) for name in SHARED})
+        record.saved = self._list_complete(memo)
+        for site, own in self._memos.items():
+            record.changes += own.changes
+            if own.scan is not None:
+                record.scans[str(site)] = own.scan
+            if own.mark is not None:
+                record.marks[str(site)] = own.mark
+        last_step: int = record.saved[-1][0]
+        with MetricsLog(run.metrics, last_step) as log:
+            for step, metrics in memo.evaluations:
+                log.write_evaluation(step, metrics)
+            if memo.converged_step is not None:
+                log.write({"step": memo.converged_step, CONVERGED: True})
+        if memo.pin:
+            write_pin(run.path, memo.pin)
+        record.write(run.path)  # This comes last, as it marks the run as rebuilt.
+        return last_step
+
+    def _choose_memo(self) -> Memo:
+        """Returns the newest memo, once no site that could have a newer one is due."""
+        runs = defaultdict(list)
+        for site, remains in sorted(self._remains.items()):
+            if remains.saved:
+                runs[remains.run, remains.restarts].append(site)
+        if len(runs) > 1:
+            groups = " and of site ".join(self._label(*x) for x in runs.values())
+            raise IncompleteError(
+                f"the checkpoints of site {groups} are from different runs: have those "
+                "with the wrong one join with another --out"
+            )
+        memos = (x for x in self._memos.values() if (x.run, x.num_restarts) in runs)
+        if (memo := max(memos, key=lambda x: x.time, default=None)) is None:
+            raise IncompleteError(
+                "waiting for a site that has a checkpoint and a copy of the record; if "
+                "none has, start anew without --rebuild"
+            )
+        if (num_sites := len(memo.gathered[SUMMARY])) > self._max_sites:
+            raise SetupError(
+                f"the sites' run has {num_sites} sites: serve its scheme, which each "
+                f"of them has in {SCHEME_FILE} of its run directory"
+            )
+        missing = [site for site in range(num_sites) if site not in self._remains]
+        [holders] = runs.values()
+        if missing and len(holders) < (self._min_sites or num_sites):
+            raise IncompleteError(
+                f"waiting for site {self._label(*missing)}, which may have a later "
+                "checkpoint; for a lost one, any machine can join with a new --out"
+            )
+        return memo
+
+    def _list_complete(self, memo: Memo) -> list[list[Any]]:
+        """Returns the checkpoints that count, and of which each stage is at a site."""
+        stages = defaultdict(set)
+        for site, remains in self._remains.items():
+            for step, history in remains.saved:
+                stages[step, history].add(site % memo.num_stages)
+        recorded = dict(memo.saved)
+        last = max(recorded, default=0)
+        # A checkpoint may have been completed after the latest news. One of any other
+        # history that the memo does not list has been undone by a rollback.
+        later = [x for x in stages if x[1] == memo.history and x[0] > last]
+        entries = sorted([*recorded.items(), *later])
+        complete = [list(x) for x in entries if len(stages[x]) == memo.num_stages]
+        if not complete or complete[-1][0] < last:
+            # Going on from an older one would delete the rest of this one.
+            step = last or max(stages)[0]
+            raise IncompleteError(
+                f"the sites lack a part of the checkpoint of step {step:,}: have each "
+                "join with its old directory as --out. If that part is lost, and other "
+                "sites have a whole older checkpoint, have all but those join with a "
+                "new --out"
+            )
+        return complete
+
+
+def _parse_memo(fields: dict[str, Any]) -> Memo:
+    """Returns a site's memo, or raises `ValueError` if it is malformed."""
+    with contextlib.suppress(ValueError):
+        memo = to_typed(RawMessage(fields | {"kind": Memo.kind}), index_kinds(Memo))
+        if (
+            isinstance(memo, Memo)
+            and 0 < memo.num_stages <= len(memo.gathered.get(SUMMARY, ()))
+            and _are_pairs(memo.saved + memo.archived, str)
+            and _are_pairs(memo.evaluations + memo.former, dict)
+            and all(x.keys() >= {"site", "what", "step"} for x in memo.changes)
+            and all(
+                name.isprintable() and isinstance(value, float | None)
+                for _, metrics in memo.evaluations
+                for name, value in metrics.items()
+            )
+        ):
+            return memo
+    raise ValueError(f"has a damaged {MEMO_FILE}: delete that file, and join again")

@@ -1,0 +1,96 @@
+"""Hands a site's run to a new coordinator, once the site's user has agreed.
+
+A site knows its coordinator by the key that its invitation names. One with another key
+learns nothing of the run without consent, even if it knows the run's name from another
+site. `coordinator/rebuild.py` is the other side.
+"""
+
+from typing import NoReturn
+
+from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.checkpoints.reader import CheckpointReader
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import shorten_saved
+from diamond.runtime.federation.memo import read_memo
+from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.network import certificates
+from diamond.runtime.federation.site.consent import Earlier
+from diamond.runtime.federation.site.state import SiteState
+from diamond.runtime.federation.stages.disclosure import DATA_IS_READ
+from diamond.runtime.training.saving.run_store import WAY_OUT
+
+_REQUEST = """\
+a new coordinator, at {address}, asks to take over the run in {path}
+  agree only if you know that the former one is lost, and who has sent this invitation
+  it gets the steps of this site's checkpoints, and its copy of the former one's record:
+    the scheme, all sites' descriptions of their data, and the held-out metrics so far
+  from then on, it gets all that the former one would have, including the model"""
+
+
+def check_coordinator(state: SiteState, offer: protocol.Offer) -> None:
+    """Returns once the site may follow whoever has made an offer.
+
+    Raises:
+        SetupError: If a new coordinator has another run, or the user does not agree.
+    """
+    file, name = state.file, _name_coordinator(state)
+    if file.accepted and file.run != offer.run:
+        raise SetupError(
+            f"{state.run.path} has another run; {WAY_OUT}. If this coordinator stands "
+            "in for a lost one, have it stopped and served with --rebuild, and repeat "
+            "this command"
+        )
+    # A file of an earlier release does not name its coordinator.
+    if file.accepted and file.coordinator not in ("", name):
+        _agree(state)
+    file.coordinator = name
+
+
+def answer_recall(state: SiteState, link: Link) -> NoReturn:
+    """Tells a coordinator that is being rebuilt what this site has of the run.
+
+    Raises:
+        ConnectionError: Once it has heard enough sites, and serves the run anew.
+        SetupError: If the invitation is for another site, or the user does not agree.
+    """
+    file, path, note = state.file, state.run.path, state.progress.note
+    entries = CheckpointReader(state.run.checkpoints).list_metadata(HISTORY)
+    if saved := shorten_saved([entry for entry in entries if entry[1]]):
+        _agree(state)
+        state.keep_result(None)  # The new coordinator lacks the model.
+        link.send(protocol.Remains(file.run, file.num_restarts, saved, read_memo(path)))
+    else:
+        note(
+            f"the coordinator rebuilds a run, of which {path} has no checkpoint; if "
+            "another directory has, stop and join with that one as --out"
+        )
+        link.send(protocol.Remains("", 0, [], {}))
+    note("waiting until the coordinator has heard the other sites, and starts again")
+    link.receive()
+    protocol.refuse("work before it had sent a scheme")
+
+
+def _name_coordinator(state: SiteState) -> str:
+    """Returns a number that stands for the coordinator's public key, in hexadecimal."""
+    return f"{certificates.read_public_key(state.identity.root).public_numbers().x:x}"
+
+
+def _agree(state: SiteState) -> None:
+    """Returns once the site's files have the consent to the present coordinator."""
+    file, path, identity = state.file, state.run.path, state.identity
+    if type(site := read_memo(path).get("site")) is int and site != identity.site:
+        raise SetupError(
+            f"{path} is the directory of site {site}, and this invitation is for site "
+            f"{identity.site}: ask for one with `--site {site}`"
+        )
+    if file.coordinator == (name := _name_coordinator(state)):
+        return
+    earlier = state.audit.find_consent(file.run)
+    text = _REQUEST.format(address=identity.address, path=path)
+    if DATA_IS_READ in earlier.get("text", ""):
+        text += f"\n  {DATA_IS_READ}"
+    how = state.options.ask_consent(text, Earlier(False, earlier.get("how")))
+    state.audit.add_consent(who=state.options.who, how=how, text=text)
+    file.coordinator = name
+    file.write(path)
