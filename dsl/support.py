@@ -163,7 +163,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         "server": ABSENT,
         "served_stages": Cell(
             "never",
-            "it cannot protect them, since all train on the data of site 0",
+            "it cannot protect them, since one replica supplies metrics or data",
             "use a plain mean, or give each site a whole pipeline with --hosts {size}",
         ),
     },

@@ -102,7 +102,8 @@ def join(
     Either way, a large transfer goes on where it broke. At the end, the run directory
     has the model for `predict` and `export`. Requires the extra `sites`.
 
-    If the sites are the stages of a pipeline, only site 0 needs data. Its tokens and
+    If the sites are the stages of a pipeline, only site 0 needs data, or under a
+    `quorum` or `partition = files` the first site of each replica. The tokens and
     all activations go to the other sites through the coordinator, and reveal the text,
     so --policy refuses such a scheme. A site's run directory then has only its stage,
     and the coordinator's has the model. A stage that returns sends all back to the

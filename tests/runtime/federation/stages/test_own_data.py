@@ -29,9 +29,10 @@ from diamond.runtime.federation.stages.posts import EXAMPLES
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.study import plan_stages
 from diamond.runtime.federation.study import check_site_scheme
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.stages import TEXT, write_scheme
+from tests.helpers.stages import BOUND, TEXT, simulate, write_scheme
 from tests.helpers.studies import Consortium
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -198,7 +199,6 @@ def test_a_run_sends_the_planned_bytes_and_keeps_its_examples(tmp_path, monkeypa
     study.train()
     size = sent[HELD_OUT] + sent[EXAMPLES]
     training = sent["activations"] + sent["gradients"] + sent["batch"]
-    print("SHARE", size / (size + training), sent)
     assert 0.04 < size / (size + training) <= 0.05
     [agreed] = summarize_audit(study.site_dir(0))["agreed"]
     assert f"codec, to site 1: {format_bytes(sent[HELD_OUT] // 2)}" in agreed["text"]
@@ -207,3 +207,42 @@ def test_a_run_sends_the_planned_bytes_and_keeps_its_examples(tmp_path, monkeypa
     study.train_again()
     assert sent[HELD_OUT] == each and study.coordinator.count("evaluates 12 of")
     assert len(summarize_audit(study.site_dir(0))["agreed"]) == 2
+
+
+def train_teams(text, folder, monkeypatch, names):
+    """Trains with one file at the first site of each replica."""
+    study = Consortium(folder, text, monkeypatch, 4)
+    for site, name in zip(("site0", "site2"), names, strict=True):
+        shutil.copy(folder / name, folder / site)
+        shutil.copy(folder / name, folder / "all")
+    study.train(num_hosts=4)
+    return study
+
+
+@pytest.mark.slow
+def test_copies_of_the_data_give_the_bits_of_one_source(tmp_path, monkeypatch):
+    text = write_teams(tmp_path)
+    study = train_teams(text, tmp_path, monkeypatch, ["words.txt"] * 2)
+    plain = text.replace(QUORUM, "consistency = local(every = 3)")
+    simulate(plain, tmp_path, tmp_path / "launched")
+    tensors = (
+        dict(read_run(x).tensors) for x in (study.run_dir, tmp_path / "launched")
+    )
+    np.testing.assert_equal(*tensors)
+    [agreed] = summarize_audit(study.site_dir(2))["agreed"]
+    assert "examples consist of, to site 3" in agreed["text"]
+
+
+@pytest.mark.slow
+def test_replicas_with_other_files_equal_the_mesh_engine(tmp_path, monkeypatch):
+    rule = (
+        "consistency = local(every = 3); centralization = allreduce(weights = examples)"
+    )
+    # The first sites have only their files and the frozen embedding.
+    weak = {"pipeline": "blocks = [0, 2]", "train": "adapt = lora(rank = 2)"}
+    text = write_teams(tmp_path, rule, has_files=True, **weak)
+    study = train_teams(text, tmp_path, monkeypatch, ["words0.txt", "words1.txt"])
+    study.simulate()
+    served = read_run(study.run_dir).tensors
+    for name, tensor in read_run(tmp_path / "all" / "run").tensors.items():
+        np.testing.assert_allclose(served[name], tensor, 0, BOUND)
