@@ -65,6 +65,13 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
     is_flag=True,
     help="Fit a finished model that learns by sums again, on the sites' present rows.",
 )
+@click.option(
+    "--rebuild",
+    is_flag=True,
+    help="Take over a run whose coordinator has lost its directory. Invite each site "
+    "again, and have it join with its old --out, where sites/served.diamond has the "
+    "scheme. Once the run is rebuilt, this option has no effect.",
+)
 @options.heartbeat
 @click.option(
     "--patience",
@@ -88,6 +95,7 @@ def serve(
     num_hosts: int | None,
     min_sites: int | None,
     refit: bool,
+    rebuild: bool,
     heartbeat_timeout: int,
     patience: float,
     overrides: tuple[str, ...],
@@ -174,6 +182,7 @@ def serve(
             timeout=heartbeat_timeout,
             patience=patience,
             refits=refit,
+            rebuilds=rebuild,
             branch_from=branch_from,
             may_change=change,
             run=run,

@@ -9,6 +9,7 @@ its data to `questions.py`, and all later messages to `transport.py` or `handove
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
-from diamond.runtime.actors.rounds.protocol import Contribute, Post
+from diamond.runtime.actors.rounds.protocol import Contribute, Post, Train
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.base_copies import BaseDigests
@@ -25,6 +26,7 @@ from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.expectations import check_finite
 from diamond.runtime.federation.inputs import digest_tokenizer
 from diamond.runtime.federation.masks import totals
+from diamond.runtime.federation.memo import MemoSource
 from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import CLOSED, Hub
@@ -67,6 +69,7 @@ class Reception:
         tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
         spool: Keeps the sites' large messages while they arrive.
         base: The digests of its pretrained model, if the caller sets any.
+        memos: Has what the sites keep of the record. The caller sets it for training.
         guests: The open connections, by number.
         record: The run's record, which `transport.py` and `handover.py` use too.
         label: Formats sites' numbers with their names. The names are shown only to the
@@ -74,6 +77,7 @@ class Reception:
     """
 
     hub: Hub
+    memos: MemoSource | None = None
     model_folder: Path
     listing: Listing
     tokenizer: str | None = None
@@ -170,6 +174,10 @@ class Reception:
 
         The caller must first update `guest.owed`, since the answer may come at once.
         """
+        # A run with masks cannot be rebuilt, so its sites need no memo.
+        if isinstance(message, Train) and self.memos and not is_masked(self._scheme):
+            news = self.memos.tell(guest.site, message.history, guest.memo)
+            message = replace(message, memo=news)
         self.hub.send(guest.connection, message)
 
     def dismiss(self, guest: Guest) -> None:

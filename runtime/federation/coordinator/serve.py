@@ -31,6 +31,7 @@ from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.rebuild import rebuild_record
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.roster import Roster
 from diamond.runtime.federation.coordinator.serving import (
@@ -40,6 +41,7 @@ from diamond.runtime.federation.coordinator.serving import (
 )
 from diamond.runtime.federation.growth import plan_served_start
 from diamond.runtime.federation.inputs import read_tokenizer
+from diamond.runtime.federation.memo import MemoSource
 from diamond.runtime.federation.network.addresses import (
     parse_address,
     resolve_listen_address,
@@ -86,6 +88,7 @@ class ServeOptions:
         refits: Whether a finished model that learns by sums is fitted again.
         branch_from: A checkpoint of another served run, from which this one starts.
         may_change: Whether to go on from checkpoints that had other settings.
+        rebuilds: Whether to recover the record from the sites, if there is none.
         run: The result of `open_run` for `run_dir`, if the caller holds it already.
     """
 
@@ -101,6 +104,7 @@ class ServeOptions:
     refits: bool = False
     branch_from: Path | None = None
     may_change: bool = False
+    rebuilds: bool = False
     run: RunDirectory | None = None
 
 
@@ -122,6 +126,12 @@ def serve_sites(
         RunInterruptedError: If a signal stopped the run before the model was here.
         RunError: If training has ended, and no site has supplied the model.
     """
+    if options.rebuilds:
+        listen = _recall_port(options.listen, options.run_dir, progress)
+        held = options.run and contextlib.nullcontext(options.run)
+        with held or open_run(options.run_dir, scheme.name) as run:
+            limits = options.timeout, options.min_sites
+            rebuild_record(scheme, run, listen, *limits, progress.note)
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
     if options.branch_from:
         check_branch_support(scheme, "serve", SetupError)
@@ -161,6 +171,8 @@ def _serve(
         record, study = _open_record(serving, text, run, options, progress)
         resuming = record, run.path, options.may_change, progress.note
         start = study and plan_served_start(study, *resuming)
+        if start and start.changes:
+            serving.check_change(study, start, record, options.root)
         resumed = branches.find_resumed_run(record, options.branch_from, run.path)
         base = offer_base(scheme, options.root, run.path, resumed, progress.note)
         listen = _recall_port(options.listen, run.path, progress)
@@ -384,6 +396,7 @@ def _train(
         start.log_changes(journal.metrics_log)
         log_event("started", sites=study.num_sites, least=min_sites)
         controller = journal.make_controller(saved_steps, {"left_out": record.left_out})
+        reception.memos = MemoSource(record, controller, study.num_stages, run.path)
         run_event_loop(
             transport.make_coordinator(controller, log_event),
             transport,

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Generic
 
+from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import is_masked
@@ -17,7 +18,7 @@ from diamond.runtime.actors.check import find_group_problem, find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.old_formats import find_rules
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import final_model
@@ -44,7 +45,9 @@ from diamond.runtime.federation.study import (
 )
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.saving.fit import check_former_state
 from diamond.runtime.training.saving.run_store import WAY_OUT
+from diamond.runtime.training.saving.start import Start
 
 
 def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any]":
@@ -117,6 +120,24 @@ class Serving(ABC, Generic[StudyT]):
     def review(self, study: StudyT, note: LogFn) -> None:
         """Tells the user what there is to know of a study before it is trained."""
 
+    @abstractmethod
+    def list_programs(self, study: StudyT) -> list[Program]:
+        """Returns the program of each site of one replica."""
+
+    def check_change(
+        self, study: StudyT, start: Start, record: Record, root: Path
+    ) -> None:
+        """Raises `SetupError` if the sites' states would not fit changed settings."""
+        old, new = start.saved_scheme, start.current_scheme
+        # Under another layout, arrays are converted, and only the sites can judge that.
+        if (old.mesh, old.parallelism) != (new.mesh, new.parallelism):
+            return
+        serving = choose_serving(old, self.num_sites)
+        former = serving.plan(record, root, start.run_dir, no_log)
+        programs = self.list_programs(former), self.list_programs(study)
+        for before, after in zip(*programs, strict=True):
+            check_former_state(start, before, after)
+
 
 class ReplicaServing(Serving[Study]):
     """Serves sites that each train the whole model, and meet in rounds."""
@@ -179,6 +200,10 @@ class ReplicaServing(Serving[Study]):
         rules = find_rules(record.format)
         data = make_stand_in(self.scheme, record.gathered[SUMMARY])
         return plan_study(self.scheme, root, data, note, is_traced=True, rules=rules)
+
+    def list_programs(self, study: Study) -> list[Program]:
+        """Returns the one program that all sites run."""
+        return [study.island.program]
 
     def review(self, study: Study, note: LogFn) -> None:
         """Makes the checks that precede any run."""
@@ -246,6 +271,10 @@ class StageServing(Serving[StageStudy]):
         )
         record.gathered[SUMMARY][0] = study.description
         return study
+
+    def list_programs(self, study: StageStudy) -> list[Program]:
+        """Returns the program of each stage."""
+        return [study.get_program(x).island.program for x in range(study.num_stages)]
 
     def review(self, study: StageStudy, note: LogFn) -> None:
         """Says how the model is cut and evaluated. Sites with data make the checks."""

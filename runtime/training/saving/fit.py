@@ -9,12 +9,14 @@ from typing import Any
 
 import jax
 
+from diamond.compiler.program.program import Program
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import ParameterServer, Pipeline
 from diamond.runtime.checkpoints import leaves, mismatches, muon_moments
 from diamond.runtime.checkpoints.mismatches import Records
 from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.training.saving.restore import ReplicaPlace, find_restarted
 from diamond.runtime.training.saving.start import Start
 from diamond.runtime.training.session import Session
 
@@ -60,6 +62,14 @@ def check_former_optimizer(start: Start, task: Task) -> None:
                 for scheme in (start.saved_scheme, start.current_scheme)
             )
         _check_fit(leaves.record_leaves(old), new)
+
+
+def check_former_state(start: Start, former: Program, program: Program) -> None:
+    """Raises the `SetupError` that a site would, on restoring what `former` saved."""
+    saved, state = leaves.record_leaves(former.abstract_state), program.abstract_state
+    misfits = mismatches.find_mismatches(saved, state)
+    ReplicaPlace(program).check_restart(start, find_restarted(misfits))
+    _check_fit(saved, state, [name for name in misfits if find_restarted({name})])
 
 
 def _check_fit(saved: Records, state: Any, converted: Collection[str] = ()) -> None:

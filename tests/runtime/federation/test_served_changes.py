@@ -1,6 +1,7 @@
 """A served run goes on with other settings, within what its sites have agreed to."""
 
 import contextlib
+import json
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,15 +16,19 @@ from diamond.dsl.legality.exchanges import sparse_updates
 from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.rounds import coordinator
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.growth import check_changes
 from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site import consent, join
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.state import JoinOptions, SiteState
+from diamond.runtime.federation.summaries import summarize
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import (
     COARSE,
@@ -136,6 +141,37 @@ def test_the_coordinator_refuses_what_no_site_can_restore(kind, tmp_path, monkey
         with pytest.raises(SetupError, match=message):
             study.serve(may_change=True)
     assert read_record(study.run_dir) == record
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("cross_entropy", "huber", "arrays do not match"),
+        ("allreduce", "parameter_server", "arrays do not match"),
+        (LOCAL, OUTER, "have different parameters"),
+        ("0.03", "cosine(peak = 0.02)", None),
+        ("every = 2", "every = 4", None),
+    ],
+    ids=["outputs", "server", "rule", "schedule", "period"],
+)
+def test_the_coordinator_knows_the_state_of_its_sites(
+    old, new, message, tmp_path, monkeypatch
+):
+    chips = "replicas over chip { centralization = allreduce }"
+    text = write_scheme(LOCAL, train="loss = cross_entropy", chips=chips)
+    study, scheme = Consortium(tmp_path, text, monkeypatch), load_stored(text)
+    data = open_session(scheme, tmp_path / "all").data
+    summary = json.loads(json.dumps(summarize(scheme, data, 0)))
+    record = Record("run", text, {"summary": [summary] * 2}, saved=[[3, "a"]])
+    record.meta = choose_serving(scheme).plan(record, tmp_path, tmp_path, print).meta
+    with open_run(study.run_dir, scheme.name):
+        (study.run_dir / "sites").mkdir()
+        record.write(study.run_dir)
+    study.start(kill)  # This ends a coordinator that begins to wait for its sites.
+    study.text = text.replace(old, new)
+    with pytest.raises(SetupError if message else KilledError, match=message):
+        study.serve(may_change=True)
+    assert (read_record(study.run_dir) == record) == bool(message)
 
 
 @pytest.mark.slow
