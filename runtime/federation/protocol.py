@@ -304,6 +304,20 @@ class MaskedSums(Message, kind="sums"):
     arrays: Sequence[Array] = ()
 
 
+class Pace(Message, kind="pace"):
+    """A stage follows a SiteDone with the means of recent steps; see `site/pace.py`.
+
+    `down` is the bits a second of its download while that is busy, if it ever was.
+    """
+
+    device: str
+    step_seconds: float
+    waiting_seconds: float
+    sent_bytes: float
+    received_bytes: float
+    down: float | None
+
+
 class Leave(Message, kind="leave"):
     """A site asks that all save and pause after this round; see `site/leaving.py`."""
 
@@ -375,7 +389,7 @@ _BOTH_WAYS = index_kinds(Piece, Post, SendModel, Model, Decline)
 FROM_SITE = _BOTH_WAYS | index_kinds(
     *(Hello, Fetch, Scan, Summary, RosterKeys, Seals, Moments, Keys, SiteReady),
     *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
-    *(Measured, Contribute, Remains, Passed),
+    *(Measured, Contribute, Remains, Passed, Pace),
 )
 FROM_SITE |= parcel_protocol.FROM_SITE
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
@@ -389,6 +403,10 @@ class PolicyError(SetupError):
 
 class DeclinedError(SetupError):
     """A site has seen what would leave it, and has not agreed."""
+
+
+class StageOverflowError(RunError):
+    """A stage has found a value that is not finite, and the scheme says to stop."""
 
 
 class QuotaError(RunError):
@@ -411,6 +429,7 @@ FAILURES: dict[str, tuple[Any, str]] = {
     "consent": (DeclinedError, "has seen the scheme, and not agreed to it yet"),
     "quota": (QuotaError, "has sent all that its policy allows"),
     "base": (UnequalBaseError, "has another copy of the pretrained model"),
+    "overflow": (StageOverflowError, "has found a value that is not finite"),
     "setup": (SetupError, "could not be set up"),
     "stop": ((RunInterruptedError, KeyboardInterrupt), "was stopped"),
     "other": (BaseException, "failed"),

@@ -14,5 +14,6 @@ Start reading at `serve_sites` in `serve.py`, which takes a run through these st
 
 If the run's record is lost, `rebuild.py` first recovers it from the sites.
 `serving.py` chooses once between what replicas and stages need, such as
-`stage_questions.py`. `roster.py` publishes which sites are connected.
+`stage_questions.py`. `roster.py` publishes which sites are connected, and what
+`group_watch.py` knows of stages.
 """

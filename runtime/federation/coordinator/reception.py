@@ -19,8 +19,10 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
 from diamond.runtime.actors.rounds.protocol import Contribute, Post, Train
 from diamond.runtime.actors.transports.interface import LossReason
+from diamond.runtime.failures import RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.base_copies import BaseDigests
+from diamond.runtime.federation.coordinator.group_watch import EXPECT_PACE, GroupWatch
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.expectations import check_finite
@@ -32,7 +34,7 @@ from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import CLOSED, Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.record import Record
-from diamond.runtime.federation.study import BaseStudy
+from diamond.runtime.federation.study import BaseStudy, find_served_pipeline
 from diamond.runtime.hub.imported.folder import Listing
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.sites import label_sites
@@ -71,6 +73,7 @@ class Reception:
         base: The digests of its pretrained model, if the caller sets any.
         memos: Has what the sites keep of the record. The caller sets it for training.
         guests: The open connections, by number.
+        group: Follows the sites, if they are the stages of a pipeline.
         record: The run's record, which `transport.py` and `handover.py` use too.
         label: Formats sites' numbers with their names. The names are shown only to the
             coordinator's user, and other sites do not learn them.
@@ -103,6 +106,8 @@ class Reception:
             protocol.FROM_MASKED_SITE if is_masked(scheme) else protocol.FROM_SITE
         )
         self.guests: dict[int, Guest] = {}
+        hosted = find_served_pipeline(scheme, num_sites)
+        self.group = GroupWatch(hosted) if hosted else None
         sizes = num_sites, num_to_start
         self._questions = questions_class(
             scheme, record, run_dir, *sizes, note, self.guests, self.drop
@@ -122,6 +127,10 @@ class Reception:
                 raise ValueError("is gone")
             guest = self.guests.setdefault(connection, Guest(connection, site))
         guest.owed.check(header, layouts)
+        # Any message counts as progress for `--patience`, so a site may only report
+        # its pace once for each step that it has taken.
+        if self.group and header["kind"] == protocol.SiteDone.kind:
+            guest.owed.allow(EXPECT_PACE)
 
     def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
         """Handles the hub's next event, and returns it if it concerns a later stage.
@@ -160,6 +169,8 @@ class Reception:
         try:
             message = to_typed(content, self._kinds)
             check_numbers(message)
+            if self.group:
+                self.group.note_received(guest, message, self.hub)
             return None if self._handle(guest, message) else (guest, message)
         except ValueError as error:
             self.drop(guest, str(error))
@@ -178,6 +189,8 @@ class Reception:
         if isinstance(message, Train) and self.memos and not is_masked(self._scheme):
             news = self.memos.tell(guest.site, message.history, guest.memo)
             message = replace(message, memo=news)
+        if self.group:
+            self.group.note_sent(guest, message)
         self.hub.send(guest.connection, message)
 
     def dismiss(self, guest: Guest) -> None:
@@ -231,6 +244,14 @@ class Reception:
     def _handle(self, guest: Guest, message: Message) -> bool:
         """Handles a message that precedes training, and returns False for any other."""
         match message:
+            case protocol.Pace():
+                pass  # Only `group` needs it.
+            case protocol.Fail("overflow") if self.group and guest.saved is not None:
+                reason = self.group.explain_overflow(guest.site)
+                # A single pipeline would only come to the same value again.
+                if self.group.hosted.num_replicas == 1:
+                    raise RunError(f"site {self.label(guest.site)} {reason}")
+                raise ValueError(reason)
             case protocol.Fail(cause):
                 raise ValueError(f"{protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
             case protocol.Hello(version):

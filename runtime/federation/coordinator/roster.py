@@ -34,7 +34,7 @@ class Roster:
         self._reception, self._authority = reception, authority
         self._run_dir, self._min_sites = run_dir, min_sites
         self._agreed: set[int] = set()  # the connections whose sites have agreed
-        self._published: dict[int, bool] | None = None
+        self._published: dict[str, Any] = {}
         self._lock = threading.Lock()
 
     def check(
@@ -75,6 +75,9 @@ class Roster:
             guests = list(self._reception.guests.values())
             guests = [guest for guest in guests if not self._is_absent(guest)]
             agreed = {guest.site: guest.connection in self._agreed for guest in guests}
-            if agreed != self._published:
-                write_presence(self._run_dir, has_agreed=agreed, least=self._min_sites)
-                self._published = agreed
+            presence = {"has_agreed": agreed, "least": self._min_sites}
+            if group := self._reception.group:
+                presence["group"] = group.describe(guests)
+            if presence != self._published:
+                write_presence(self._run_dir, **presence)
+                self._published = presence

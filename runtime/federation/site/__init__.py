@@ -13,6 +13,7 @@ The member talks to the coordinator through a stack of *links*. Each has `send` 
 `receive`, does one job, and passes the message on. From the member outwards, they are:
 
     progress.py       shows and logs the site's own training
+    pace.py           times a stage's steps for the coordinator's `status`
     guard.py          refuses instructions that the scheme does not call for
     catch_up.py       applies the means of the rounds that the site has missed
     masking.py        masks the site's values, if the scheme asks for that

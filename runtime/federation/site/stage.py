@@ -3,7 +3,7 @@
 The site's training loop is that of `actors/rounds/member.py`. It talks to the
 coordinator through these links, wrappers that each do one job and pass a message on:
 
-    ProgressLink -> StageGuard -> LeavingLink -> CopyLink -> MeteredLink
+    ProgressLink -> PaceLink -> StageGuard -> LeavingLink -> CopyLink -> MeteredLink
 """
 
 import dataclasses
@@ -12,6 +12,7 @@ from typing import Any
 
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.runtime.actors.job import DivergedError
 from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
@@ -28,12 +29,17 @@ from diamond.runtime.federation.site.copies.link import CopyLink
 from diamond.runtime.federation.site.guard import FinishedError, receive_answer
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
+from diamond.runtime.federation.site.pace import PaceLink
 from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.stage_duties import SiteStageDuties
 from diamond.runtime.federation.site.stage_guard import StageGuard
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.stages.batches import check_description, is_described
-from diamond.runtime.federation.stages.disclosure import COPIES, list_stage_disclosures
+from diamond.runtime.federation.stages.disclosure import (
+    COPIES,
+    PACE,
+    list_stage_disclosures,
+)
 from diamond.runtime.federation.stages.readers import list_readers, open_own_data
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import count_bytes
@@ -165,13 +171,21 @@ class StageSite:
         self._state.keep_result(finish.result)
         return dict(finish.result)
 
+    def _time_steps(self, guard: Link, metered: MeteredLink) -> Link:
+        """Returns a link that also reports the pace, if the user has agreed to that."""
+        if PACE not in self._state.dialog.optional:
+            return guard
+        kinds = [device.device_kind for device in self._own.mesh.devices.flat]
+        round_length = max(self.study.find_round_end(0), 1)
+        return PaceLink(guard, kinds, round_length, metered.measure_rate)
+
     def _train(self, link: MeteredLink, copying: CopyLink) -> protocol.Finish:
         """Trains until the coordinator tells the run's result."""
         study, site, progress = self.study, self._site, self._progress
         saved, norms = self._store.list_histories, self._state.dialog.norms
         leaving = LeavingLink(copying, progress.note, is_stage=True)
         guard = StageGuard(leaving, study, site, saved, norms=norms)
-        watched = ProgressLink(guard, study, self._state)
+        watched = ProgressLink(self._time_steps(guard, link), study, self._state)
         duties = partial(
             SiteStageDuties, study, self._store, lambda: guard.history, progress
         )
@@ -192,7 +206,12 @@ class StageSite:
                     while not isinstance(watched.receive(), Rollback):
                         pass
         except FinishedError as finished:
-            finish: protocol.Finish = finished.args[0]
+            [finish] = finished.args
+        except DivergedError as error:
+            raise protocol.StageOverflowError(
+                f"{error}; the cause may lie in another stage, so see the "
+                "coordinator's output"
+            ) from None
         link.end_hold()
         progress.stop()
         require(is_sound(finish), "more after the last step")

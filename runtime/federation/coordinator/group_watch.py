@@ -1,0 +1,94 @@
+"""Follows the sites of a served pipeline, to tell the user how each of them is doing.
+
+`reception.py` shows it their messages, and `roster.py` publishes its description, which
+`monitoring/group.py` reads. It also traces a value that is not finite to its site.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.runtime.actors.messages import Message
+from diamond.runtime.actors.rounds.protocol import Post, Rollback, Train
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.expectations import Expected, accept_any
+from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.protocol import FAILURES, Pace
+
+# The bounds keep every product and ratio of a site's figures finite.
+MIN_FIGURE, MAX_FIGURE = 1e-15, 1e15
+
+
+def _is_figure(value: Any) -> bool:
+    return type(value) is float and (not value or MIN_FIGURE < value < MAX_FIGURE)
+
+
+_MEANS = "step_seconds", "waiting_seconds", "sent_bytes", "received_bytes"
+EXPECT_PACE = Expected(
+    Pace.kind,
+    dict.fromkeys(_MEANS, _is_figure)
+    | {"device": accept_any, "down": lambda x: x is None or _is_figure(x)},
+)
+
+
+class GroupWatch:
+    """Keeps what is known of each site, also while that site is away."""
+
+    def __init__(self, hosted: HostedPipeline) -> None:
+        self.hosted = hosted
+        self._figures: dict[int, dict[str, Any]] = {}  # by site
+        self._training: set[int] = set()  # connections
+        # This has each replica's first post with a value that is not finite.
+        self._overflows: dict[int, str] = {}
+
+    def note_sent(self, guest: Guest, message: Message) -> None:
+        """Takes note of a message to a site."""
+        if isinstance(message, Train):
+            if guest.connection not in self._training:
+                self._overflows.pop(guest.site // self.hosted.axis.size, None)
+            self._training.add(guest.connection)
+        elif isinstance(message, Rollback):
+            self._training.discard(guest.connection)
+
+    def note_received(self, guest: Guest, message: Message, hub: Hub) -> None:
+        """Takes note of a checked message from a site."""
+        if isinstance(message, Pace):
+            self._figures[guest.site] = message.export_fields() | {
+                "device": shorten(clean_text(message.device)),
+                "up": hub.measure_rate(guest.connection),
+            }
+        elif isinstance(message, Post):
+            floats = (x for x in message.arrays if x.dtype.kind not in "biu")
+            if not all(np.isfinite(x).all() for x in floats):
+                where = f"`{message.topic}` from site {guest.site}"
+                self._overflows.setdefault(guest.site // self.hosted.axis.size, where)
+
+    def explain_overflow(self, site: int) -> str:
+        """Returns why a site has given up, in words that can follow "site 2"."""
+        origin = "it arose there, unless it came in a compressed message"
+        if where := self._overflows.get(site // self.hosted.axis.size):
+            origin = f"the first such value was in {where}"
+        return (
+            f"{FAILURES['overflow'][1]}: {origin}; serve with --change and a smaller "
+            "learning rate, or set `clip` or `non_finite`"
+        )
+
+    def describe(self, guests: Iterable[Guest]) -> list[dict[str, Any]]:
+        """Returns each site's place, state and figures, given the live connections."""
+        states = {}
+        for guest in guests:
+            idle = "preparing" if guest.saved is None else "ready"
+            is_training = guest.connection in self._training
+            states[guest.site] = "training" if is_training else idle
+        return [
+            {
+                "place": divmod(site, self.hosted.axis.size),
+                "state": states.get(site, "away"),
+                **self._figures.get(site, {}),
+            }
+            for site in range(self.hosted.num_hosts)
+        ]

@@ -1,0 +1,183 @@
+"""What the stages measure on a made-up clock is what `status` says of the group."""
+
+import json
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.actors.protocol import Ready
+from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.failures import RunError
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.roster import Roster
+from diamond.runtime.federation.expectations import expect_done
+from diamond.runtime.federation.network import frames
+from diamond.runtime.federation.network.arrivals import Arrivals
+from diamond.runtime.federation.protocol import Fail, Pace, SiteDone
+from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.site import pace
+from diamond.runtime.storage.sites import read_presence, write_presence
+from diamond.runtime.training.saving.run_directory import open_run
+from tests.helpers.stages import write_scheme
+
+# A step takes 10 s, of which the device takes 1 s and each direction 1 s.
+USUAL = Pace("cpu", 10.0, 9.0, 1e6, 1e6, 8e6)
+REPLICAS = {"mesh": "site = 2; stage = 3", "more": "replicas over site { }"}
+
+
+class Group:
+    """A coordinator's reception, whose sites all train."""
+
+    def __init__(self, folder, num_sites, **settings):
+        scheme = load_text(write_scheme(folder, layers=3, **settings))[0]
+        self.folder = folder
+        self.hub = MagicMock(get_absence=lambda _: 0.0, measure_rate=lambda _: 8e6)
+        sizes = num_sites, num_sites
+        self.reception = Reception(scheme, Record(), folder, {}, *sizes, print)
+        self.reception.hub = self.hub
+        for site in range(num_sites):
+            guest = self.reception.guests[site] = Guest(site, site, saved=[])
+            guest.owed.delegate(rounds.Post.kind, lambda *_: None)
+            self.reception.send(guest, rounds.Train(rounds.Instruction()))
+
+    def hear(self, site, message):
+        self.reception.check(site, site, message.header, message.layouts)
+        raw = RawMessage(message.header, message.arrays)
+        self.hub.receive.return_value = site, site, raw
+        return self.reception.receive(0)
+
+    def report(self, *sites, **figures):
+        for site in sites:
+            self.reception.guests[site].owed.expect([expect_done(False)])
+            self.hear(site, SiteDone(loss=None))
+            assert self.hear(site, replace(USUAL, **figures)) is None
+
+    def show(self, call, *options):
+        Roster(self.reception, None, self.folder, 6)._publish()
+        return call("status", self.folder, *options)[1]
+
+
+@pytest.fixture
+def group(tmp_path):
+    with open_run(tmp_path, "tiny", steps=7):
+        yield Group(tmp_path, 6, **REPLICAS)
+
+
+@pytest.mark.parametrize(
+    ("figures", "site", "cause", "share"),
+    [
+        ({"waiting_seconds": 2.0}, 4, "device", 0.8),
+        ({"sent_bytes": 7e6}, 4, "upload", 0.7),
+        ({"down": 2e6}, 4, "download", 0.4),
+        ({"step_seconds": 36.0, "waiting_seconds": 35.0}, None, "latency", 0.75),
+    ],
+)
+def test_the_cause_of_the_pace_is_named(group, call, figures, site, cause, share):
+    group.report(0, 1, 2, 3, 5)
+    assert "not known until every site" in group.show(call)
+    group.report(4, **figures)
+    [status] = json.loads(group.show(call, "--format=json"))
+    seconds = figures.get("step_seconds", 10)
+    found = [*status["group"]["pace"].values()]
+    assert found == [site, cause, pytest.approx(share), seconds]
+    assert status["seconds_left"] == 7 * seconds
+    assert f"{cause}{' of site 4' * bool(site)} sets the pace" in group.show(call)
+
+
+def test_a_replica_with_an_absent_site_is_out(group, call):
+    group.report(0, 2, 3, 4)
+    group.report(1, waiting_seconds=1.0, device="a\n\x1b[2J", down=None)
+    group.report(5, waiting_seconds=5.0)
+    group.hub.get_absence = lambda connection: float(connection == 1)
+    group.reception.send(group.reception.guests[0], rounds.Rollback())
+    text = " ".join(group.show(call).split())
+    assert "1 1 of replica 0 away a ?[2J 90% 10% 8 Mbit/s not measured" in text
+    assert "0 0 of replica 0 ready" in text and "replica 0 is out" in text
+    assert "the device of site 5 sets the pace" in text
+    del group.reception.guests[3]
+    assert "waiting  0/7" in (text := group.show(call)) and "is out" not in text
+
+
+@pytest.mark.parametrize("damage", [{"place": 1}, {"up": [1]}, {"device": "\x1b"}])
+def test_a_damaged_file_shows_no_group(group, call, damage):
+    group.report(0)
+    assert "computing" in group.show(call)
+    write_presence(
+        group.folder, group=[read_presence(group.folder)["group"][0] | damage]
+    )
+    code, text, _ = call("status", group.folder)
+    assert code == 0 and "computing" not in text
+
+
+def test_reports_cannot_stand_in_for_progress(group):
+    group.report(0)
+    with pytest.raises(ValueError, match="out of turn"):
+        group.hear(0, USUAL)
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, -1.0, 1e-320, "1"])
+def test_a_senseless_figure_is_refused(group, value):
+    with pytest.raises(ValueError, match="wrong `down`"):
+        group.report(0, down=value)
+
+
+def test_an_overflow_is_traced_to_its_site(group, tmp_path):
+    def overflow(group):
+        for site, value in ((1, 1.0), (0, math.inf), (1, math.nan)):
+            values = [np.full(3, value, ml_dtypes.bfloat16)]
+            group.hear(site, rounds.Post(site, (site + 1,), "activations", values))
+        group.hear(2, Fail("overflow"))
+
+    with pytest.raises(RunError, match=r"site 2 .* `activations` from site 0; serve"):
+        overflow(Group(tmp_path, 3, mesh="stage = 3"))
+    overflow(group)  # The other replica may train on.
+    assert "from site 0" in group.reception.guests[2].dropped_for
+
+
+def test_a_site_reports_whole_rounds_without_the_start_or_an_outage(monkeypatch):
+    def receive():
+        clock.now += wait
+        values = [np.zeros(30, np.uint8)]
+        return rounds.Results(values) if wait == 31 else rounds.Post(1, (0,), "x")
+
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(pace, "time", clock)
+    sent = []
+    inner = SimpleNamespace(send=sent.append, receive=receive)
+    link = pace.PaceLink(inner, ["T4"] * 2, 3, lambda: 5.0)
+    link.send(Ready())
+    for wait in [99, *[1, 1, 31] * 5, 500]:  # noqa: B007
+        link.receive()
+        clock.now += 2
+        link.send(rounds.Post(0, (1,), "x", [np.zeros(7, np.uint8)]))
+        link.send(rounds.Done([]))
+    first, *_, usual, last = (x for x in sent if isinstance(x, Pace))
+    assert first.step_seconds == 3
+    assert usual == Pace("2 x T4", 13, 11, 7, 10, 5)
+    assert last.step_seconds == pytest.approx((7 * 3 + 4 * 33) / 11)
+
+
+def test_a_rate_counts_neither_pauses_nor_outages():
+    arrivals = Arrivals()
+    for times in ([0], [1, 1.5], [3, 3.5, 60, 60.5, 61]):
+        assert arrivals.measure_rate() is None
+        for time in times:
+            arrivals.add(10_000, time)
+        arrivals.end_message()
+    assert arrivals.measure_rate() == 160_000
+
+
+def test_messages_that_fit_one_frame_are_timed_now_and_then():
+    sent = frames.SentFrames()
+    sent.add(bytes(2**23))
+    sent.confirm(1)
+    counts = [len([*sent.cut([memoryview(bytes(9999))])]) for _ in range(18)]
+    assert counts == ([1] * 8 + [2]) * 2
