@@ -28,6 +28,7 @@ from diamond.runtime.storage.run_layout import (
     ARCHIVED,
     DISCLOSURES,
     MAX_TO_KEEP,
+    STAGE,
     RunDirectory,
 )
 from diamond.runtime.system.notes import NoteFn
@@ -118,6 +119,7 @@ class SiteStore:
         # holds on to one more.
         train = self._scheme.train
         count = MAX_TO_KEEP + 1 + (train.keep is not None)
+        count += STAGE in store.meta  # A stage also keeps the one that is being copied.
         if isinstance(train.steps, int):
             count = min(count, train.steps)
         self.checkpoints.check_free_space(self._program.abstract_state, count)

@@ -19,7 +19,7 @@ from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
-from diamond.runtime.federation.stages.disclosure import OPTIONAL
+from diamond.runtime.federation.stages.disclosure import COPIES, OPTIONAL
 from diamond.runtime.hub.imported.folder import Listing
 
 
@@ -106,14 +106,19 @@ class ConsentDialog:
         norms = disclosure.list_sent_norms(scheme, policies)
         # A site that has joined this run without one of these lines goes on without it,
         # since the run should not stop and ask for what training does not need.
+        full_text = text
         for line in (*OPTIONAL, norms.get(SQUARED_NORM)):
             if earlier and line and f"\n  {line}" not in earlier.get("text", ""):
                 text = text.replace(f"\n  {line}", "")
+        is_lower = consent.covers_lower_rate(text, names, earlier)
+        # A stage whose user has to agree to another scheme anyway is offered all lines.
+        if COPIES in full_text and earlier.get("scheme") != digest and not is_lower:
+            text = full_text
         self.norms = {key: x for key, x in norms.items() if f"\n  {x}" in text}
         self.optional = [x for x in OPTIONAL if f"\n  {x}" in text]
         news = consent.describe_news(text, names, earlier) if earlier else ""
         covers = earlier.get("scheme") == digest and not news
-        if consent.covers_lower_rate(text, names, earlier):
+        if is_lower:
             covers = True
             # This line names no run, so later offers are still compared with what the
             # user has agreed to.

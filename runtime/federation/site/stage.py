@@ -151,6 +151,11 @@ class StageSite:
         if self.study.num_replicas > 1:
             place = self.study.job.hosted.label(self._site)
             self._progress.note(f"this site is {place}")
+        if COPIES not in state.dialog.optional:
+            self._progress.note(
+                "this site has not agreed to copies, so only its disk has its stage; "
+                "it is asked once the scheme changes, as with another `checkpoint`"
+            )
         self._progress.note(describe_stages(self.study.job)[self._stage])
         with self._progress.show_activity("compiling"):
             warm_up_stage(self.study.job, self._program, initial)

@@ -58,7 +58,7 @@ def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:
     )
     num_evaluations = sum(map(study.is_evaluated, range(study.num_steps + 1)))
     replica, stage = divmod(site, study.num_stages)
-    model = sum(count_bytes([*x.values()]) for x in study.list_model(stage).parts)
+    model = count_bytes([*study.list_model(stage).trained.values()])
     if exchanged := study.get_exchanges(stage).sent_bytes:
         sites = _name_sites([x for x in study.list_replicas(stage) if x != site])
         what = f"the updates that it exchanges with {sites}, on average"

@@ -19,12 +19,14 @@ from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.checkpoints.frozen import to_stored_name
 from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.failures import SetupError
-from diamond.runtime.federation.stages.study import PART_BYTES, NamedLayouts, StageStudy
+from diamond.runtime.federation.stages.study import NamedLayouts, StageStudy
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
 from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import PIN_FILE
+
+PART_BYTES = 64 * 2**20  # About this much of the frozen parameters is made at once.
 
 
 class ModelWriter:

@@ -20,7 +20,7 @@ from diamond.runtime.actors.messages import DTYPES, Array
 from diamond.runtime.checkpoints import frozen, leaves, mismatches
 from diamond.runtime.checkpoints.regions import RegionReader
 from diamond.runtime.checkpoints.reshard import get_state_prefix
-from diamond.runtime.failures import RunError
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.stages.study import NamedLayouts, StageStudy
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.processes import ALONE
@@ -55,8 +55,7 @@ class StageParcels:
             for name, x in leaves.to_targets(program.abstract_state).items()
             if name != "step" and name not in base
         }
-        parts = study.list_model(stage).parts
-        self.model = {name: x for part in parts for name, x in part.items()}
+        self.model = study.list_model(stage).trained
 
     def fit(self, saved: mismatches.Records) -> list[str]:
         """Returns the arrays for which a checkpoint has no values that fit.
@@ -64,9 +63,12 @@ class StageParcels:
         There are such arrays if it is from before a change of settings. They begin anew
         at the receiver, as they would at a site that restored this checkpoint itself.
         """
+        old, new = (
+            {(x.name, x.dtype, _squeeze(x.shape)) for x in records}
+            for records in (saved, self._records)
+        )
         # Only some checkpoints list their empty arrays, so these are not compared.
-        differing = set(saved).symmetric_difference(self._records)
-        misfits = {leaf.name for leaf in differing if 0 not in leaf.shape}
+        misfits = {name for name, _, shape in old ^ new if 0 not in shape}
         # The state of a rule or a codec is of use only as a whole.
         paths = {
             get_state_prefix(x) for x in misfits if x.startswith(EXCHANGE_PREFIXES)
@@ -108,10 +110,23 @@ def pack_parcel(
 
     `saved_names` has those arrays that the checkpoint knows by another name.
     """
+    records = {leaf.name: leaf for leaf in regions.records}
     for name, (dtype, shape) in layouts.items():
-        target = np.broadcast_to(np.zeros((), DTYPES[dtype]), shape)
-        saved = saved_names.get(name, name)
+        leaf = records.get(saved := saved_names.get(name, name))
+        # A random key is saved as integers with an extra trailing dim.
+        dims = leaf.shape + shape[-1:] * leaf.dtype.startswith("key") if leaf else ()
+        if leaf is None or _squeeze(dims) != _squeeze(shape):
+            raise SetupError(
+                f"the checkpoint has no `{name}` that fits this stage: serve with the "
+                "former mesh and optimizer"
+            )
+        target = np.broadcast_to(np.zeros((), DTYPES[dtype]), dims)
         yield from pack_array(regions.load({saved: target})[saved])
+
+
+def _squeeze(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Drops the dims of size 1, such as the one that comes and goes with replicas."""
+    return tuple(size for size in shape if size != 1)
 
 
 class ParcelFile:

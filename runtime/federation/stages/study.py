@@ -32,19 +32,17 @@ from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.federation.cuts import BLOCKS_FIELD
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.budget import EvaluationBudget
 from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.posts import Allowance, Timetable, plan_posts
 from diamond.runtime.federation.stages.readers import list_readers
-from diamond.runtime.federation.study import BaseStudy, count_bytes, sketch_arrays
+from diamond.runtime.federation.study import BaseStudy, sketch_arrays
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.schedule import crosses_multiple
 
-# A part of the final model has about this size, unless one array is larger. Each part
-# costs a round trip, and has to fit in the coordinator's memory.
-PART_BYTES = 64 * 2**20
 NamedLayouts = dict[str, tuple[str, tuple[int, ...]]]
 
 
@@ -52,11 +50,11 @@ class StageModel(NamedTuple):
     """The arrays that a stage contributes to the final model, by their saved names.
 
     Attributes:
-        parts: Those that its site sends, with one entry for each message.
+        trained: Those that its site sends.
         frozen: Those that no step changes, which the coordinator makes by itself.
     """
 
-    parts: list[NamedLayouts]
+    trained: NamedLayouts
     frozen: NamedLayouts
 
 
@@ -242,7 +240,7 @@ class StageStudy(BaseStudy):
         """Returns a stage's share of the final model, without its optimizer."""
         program = self.get_program(stage).island.program
         frozen = {tensor.path for tensor in find_frozen_tensors(program.plan)}
-        holders, model = find_holders(self.job.parts), StageModel([{}], {})
+        holders, model = find_holders(self.job.parts), StageModel({}, {})
         for name, x in leaves.to_targets(program.abstract_state).items():
             field, _, path = name.partition("/")
             # All stages hold the model's variables, and several may hold a parameter.
@@ -252,9 +250,7 @@ class StageStudy(BaseStudy):
             is_float = jnp.issubdtype(x.dtype, jnp.floating)
             if not (is_weight and owner == stage and is_float):
                 continue
-            if count_bytes([*model.parts[-1].values()]) >= PART_BYTES:
-                model.parts.append({})
-            group = model.frozen if path in frozen else model.parts[-1]
+            group = model.frozen if path in frozen else model.trained
             group[name] = x.dtype.name, x.shape
         return model
 
@@ -271,11 +267,11 @@ class StageStudy(BaseStudy):
     def meta(self) -> identity.Meta:
         """The settings against which a resumed run is checked, with the model's cut.
 
-        A site has the checkpoints of its own blocks only, so the cut cannot change.
+        A site has the checkpoints of its own blocks only, so they fit no other cut.
         """
         meta = self.job.store.meta
         cut = ", ".join(str(len(part.blocks)) for part in self.job.parts)
-        return meta | {"fields": meta["fields"] | {"blocks of the stages": cut}}
+        return meta | {"fields": meta["fields"] | {BLOCKS_FIELD: cut}}
 
     @cached_property
     def digest(self) -> str:

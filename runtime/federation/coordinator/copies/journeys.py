@@ -19,6 +19,9 @@ from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 Entry = list[Any]  # This is the `[step, history]` of a checkpoint.
+# The pieces in flight to a site allow 160 Mbit/s at a round trip of 100 ms. Larger ones
+# would hold up a stop on a thin link.
+_PIECE_BYTES = 2**19
 
 
 @dataclass(eq=False)
@@ -111,6 +114,9 @@ class Upload(Journey):
                 source.lacks = message.lacks
                 source.size = parcels.count_parcel_bytes(self._layouts)
                 source.has_failed = source.file.num_bytes > source.size
+                # Only a site can make up for the arrays that a parcel lacks.
+                if message.lacks and self.request.purpose != wire.STAGE:
+                    source.has_failed = True
             case wire.ParcelPiece():
                 if source.file.num_bytes + message.num_bytes > (source.size or 0):
                     raise ValueError("sent more of its stage than the plan has")
@@ -189,7 +195,7 @@ class Download(Journey):
             about = source.lacks, source.replica, kept
             reception.send(guest, wire.OfferParcel(self.token, step, history, *about))
         while self._num_in_flight < wire.PIECES_IN_FLIGHT and (
-            size := min(source.file.num_bytes - self._num_sent, wire.MAX_PIECE_BYTES)
+            size := min(source.file.num_bytes - self._num_sent, _PIECE_BYTES)
         ):
             piece = source.file.read(self._num_sent, size)
             reception.send(guest, wire.ParcelPiece(self.token, [piece]))

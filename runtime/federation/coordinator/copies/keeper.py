@@ -226,6 +226,12 @@ class CopyKeeper:
             return False
         with wrap_os_errors(f"{self._reception.run_dir} cannot be used", RunError):
             self._collected = [self._ask(holders[x], entry, purpose) for x in team]
+        if purpose == wire.COPY and not (self._last_collected or self._shelf.entries):
+            self._note(
+                f"copying step {entry[0]:,} in the background "
+                f"({format_bytes(self._shelf.num_bytes)}); until it is here, only the "
+                "sites have what is trained"
+            )
         self._last_collected = entry
         self._begun_at = time.monotonic()
         return True

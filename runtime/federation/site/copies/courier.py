@@ -95,7 +95,7 @@ class Courier:
                 is_done = True
         except _CancelledError:
             is_done = True
-        except (Failure, OSError, ValueError, KeyError) as error:
+        except (Failure, OSError, ValueError) as error:
             if step in self._own.all_steps():  # Otherwise training was merely faster.
                 problem = f"the checkpoint of step {step:,} cannot be sent"
                 self._note(as_warning(f"{problem}: {format_reason(error)}"))

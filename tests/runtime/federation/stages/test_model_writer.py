@@ -35,7 +35,7 @@ def open_writer(root, model="", train=""):
     study = plan_stages(find_hosted_pipeline(scheme), root, run, None, print)
     run.write_inputs(study.session.inputs)
     arrays = leaves.to_arrays(study.init(0)) | leaves.to_arrays(study.init(1))
-    layouts = study.list_model(0).parts[0] | study.list_model(1).parts[0]
+    layouts = study.list_model(0).trained | study.list_model(1).trained
     writer = ModelWriter(study)
 
     def save(step, **options):

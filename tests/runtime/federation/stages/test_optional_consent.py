@@ -17,7 +17,7 @@ def test_a_site_goes_on_without_a_line_that_its_consent_lacks(line, tmp_path):
     scheme = load_text(write_scheme(tmp_path))[0]
     asked = []
 
-    def join():
+    def join(served=""):
         with contextlib.ExitStack() as stack:
             dialog = ConsentDialog(
                 SimpleNamespace(site=1, address="here"),
@@ -25,6 +25,7 @@ def test_a_site_goes_on_without_a_line_that_its_consent_lacks(line, tmp_path):
                 lambda text, earlier: asked.append((line in text, earlier.covers)),
                 "me",
             )
+            dialog.text = served
             dialog.agree_to_study(scheme, None, None, ())
             return dialog.optional
 
@@ -33,3 +34,4 @@ def test_a_site_goes_on_without_a_line_that_its_consent_lacks(line, tmp_path):
     log.write_text(log.read_text().replace(f"\\n  {line}", ""))
     assert join() == [x for x in OPTIONAL if x != line]
     assert asked == [(True, False), (True, True), (False, True)]
+    assert join("another scheme") == [*OPTIONAL] and asked[-1] == (True, False)

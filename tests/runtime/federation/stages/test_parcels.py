@@ -1,0 +1,247 @@
+"""Parcels arrive whole or not at all, and only from and at those who may have them."""
+
+import queue
+from collections import deque
+from types import SimpleNamespace
+from unittest import mock
+
+import jax
+import numpy as np
+import pytest
+
+from diamond.runtime.actors.messages import DTYPES
+from diamond.runtime.actors.rounds.protocol import Instruction, Train
+from diamond.runtime.actors.rounds.state_transfer import find_private_names
+from diamond.runtime.checkpoints import CheckpointStore, leaves
+from diamond.runtime.checkpoints.manifest import LeafRecord
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.coordinator.copies import journeys, keeper, recut
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.protocol import Bye, PolicyError, SiteReady
+from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.site.copies import courier, link, pace
+from diamond.runtime.federation.site.copies.arrival import build_state
+from diamond.runtime.federation.stages import parcels
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.stages import compile_stages, write_scheme
+from tests.helpers.studies import PATIENCE
+
+ARRAYS = {
+    "params/a": np.arange(7005).reshape(3, -1).astype(DTYPES["bfloat16"]),
+    "optimizer/0/count": np.array(3, np.int32),
+    "rules/site.0/anchor": np.ones(5, np.float32),
+}
+CONTENT = np.concatenate([x for a in ARRAYS.values() for x in parcels.pack_array(a)])
+ENTRY = [2, "a"]
+STAGE = object.__new__(parcels.StageParcels)
+STAGE.trained = {name: (x.dtype.name, x.shape) for name, x in ARRAYS.items()}
+STAGE._records = leaves.record_leaves(ARRAYS)
+
+
+def test_an_exchange_that_has_changed_is_left_out_as_a_whole():
+    momentum = LeafRecord("rules/site.0/momentum", "float32", (5,))
+    assert STAGE.fit(STAGE._records) == []
+    assert STAGE.fit((*STAGE._records, momentum)) == ["rules/site.0/anchor"]
+
+
+def test_a_copy_fills_an_idle_link_with_a_short_queue():
+    rate, round_trip, now, free_at = 1e6, 0.1, 0.0, 0.0
+    window, receipts, total, waits = pace.Pace(is_urgent=False), deque(), 0, []
+    while now < 30:
+        while size := window.piece_bytes:
+            window.note_sent(size, now, 0)
+            free_at = max(free_at, now) + size / rate
+            receipts.append(free_at + round_trip)
+            waits.append(free_at - now)
+            total += size
+        window.note_receipt(now := receipts.popleft(), 0)
+    assert total > 0.4 * rate * now
+    assert np.mean(waits) < 2 * pace.COPY_DELAY_SECONDS
+
+
+def test_a_copy_gets_its_share_of_a_full_link():
+    window = pace.Pace(is_urgent=False)
+    window.note_sent(window.piece_bytes, 0.0, 0)
+    window.note_receipt(10.0, 10**7)
+    assert wire.PIECES_IN_FLIGHT * window.piece_bytes == pace.COPY_SHARE * 10**7
+
+
+class Site:
+    """A `CopyLink` whose coordinator is the test."""
+
+    def __init__(self, folder, monkeypatch, may_copy=True):
+        monkeypatch.setattr(parcels, "StageParcels", lambda *_: STAGE)
+        monkeypatch.setattr(link, "build_state", lambda *x: dict(x[-1]))
+        self.sent = queue.Queue()
+        self.metered = mock.Mock(send=self.sent.put)
+        self.store = mock.Mock(checkpoints=CheckpointStore(folder), list_histories=list)
+        self.store.run.path = folder
+        study = mock.Mock(num_stages=2, job=SimpleNamespace(store=self.store))
+        self.link = link.CopyLink(self.metered, study, 1, self.store, may_copy, print)
+        self.link.send(SiteReady([], "", [], []))
+        self.sent.get()
+
+    def hear(self, *messages):
+        left = [x for x in messages if not self.link._take(x)]
+        self.metered.receive.side_effect = [*left, Bye()]
+        while not isinstance(self.link.receive(), Bye):
+            pass
+
+
+def offer(content=CONTENT, lacks=()):
+    pieces = (wire.ParcelPiece(7, [x]) for x in np.array_split(content, 3))
+    return wire.OfferParcel(7, *ENTRY, [*lacks], 0, None), *pieces
+
+
+@pytest.mark.parametrize("position", [0, 14011, -33, -1])
+def test_a_site_saves_no_damaged_parcel(position, tmp_path, monkeypatch):
+    site, damaged = Site(tmp_path, monkeypatch), CONTENT.copy()
+    damaged[position] ^= 1
+    site.hear(*offer(damaged))
+    assert site.sent.queue[-1] == wire.Cancel(7) and not site.store.adopt.called
+    site.hear(*offer())
+    np.testing.assert_equal(site.store.adopt.call_args.args[0], ARRAYS)
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        (Train(Instruction()), *offer()),
+        offer()[1:],
+        offer(lacks=["params/a"]),
+        offer(np.tile(CONTENT, 2)),
+        [wire.AskParcel(7, *ENTRY, wire.MODEL, False, 0)],
+    ],
+    ids=["in training", "unannounced", "in part", "too long", "an early model"],
+)
+def test_a_site_refuses(messages, tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch)
+    with pytest.raises(PolicyError):
+        site.hear(*messages)
+    assert not site.store.adopt.called
+
+
+@pytest.mark.parametrize("fault", [None, "consent", "history", "damage"])
+def test_a_site_sends_an_intact_step_even_if_it_is_deleted(
+    fault, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(courier, "BLOCK_BYTES", 9001)
+    site = Site(tmp_path, monkeypatch, may_copy=fault != "consent")
+    meta = {"history": "b" if fault == "history" else "a"}
+    folder = site.store.checkpoints.save(2, ARRAYS, meta)
+    if fault == "damage":
+        next(folder.rglob("_METADATA")).write_text("{}")
+    with site.link.serving():
+        site.hear(wire.AskParcel(7, *ENTRY, wire.COPY, False, 5))
+        answer, content = site.sent.get(timeout=PATIENCE), b""
+        if fault:
+            assert answer == wire.Cancel(7, lacks_consent=fault == "consent")
+            return
+        site.store.checkpoints.discard(2)
+        while len(content) < CONTENT.size - 5:
+            content += site.sent.get(timeout=PATIENCE).arrays[0].tobytes()
+            site.hear(wire.Receipt(7))
+    logged = [x.args[1].tobytes() for x in site.metered.log_block.call_args_list]
+    assert content == CONTENT[5:].tobytes() == b"".join(logged)
+    assert not [*tmp_path.glob("sites/leaving/*")]
+
+
+class Hub:
+    """A `CopyKeeper` of two teams, of which only the second has the checkpoint."""
+
+    def __init__(self, folder, monkeypatch, problem=None):
+        self.shelf = mock.Mock(stages=[STAGE] * 2, entries=[], num_bytes=1)
+        self.shelf.store.list_metadata.return_value = []
+        self.shelf.explain_lack_of_room.return_value = problem
+        monkeypatch.setattr(keeper, "Shelf", lambda _: self.shelf)
+        self.guests = [Guest(x, x, saved=[[2, "ba"[x // 2]]]) for x in range(4)]
+        self.sent, self.notes = [[] for _ in self.guests], []
+        reception = mock.Mock(
+            record=Record(saved=[ENTRY]),
+            run_dir=folder,
+            guests=dict(enumerate(self.guests)),
+            list_ready=lambda: [x for x in self.guests if not x.dropped_for],
+            send=lambda guest, message: self.sent[guest.site].append(message),
+            drop=lambda guest, reason: setattr(guest, "dropped_for", reason),
+            note=self.notes.append,
+        )
+        reception.hub.get_absence.return_value = 0.0
+        study = SimpleNamespace(num_stages=2, num_steps=9, readers=[0])
+        study.list_replicas = lambda stage: range(stage, 4, 2)
+        self.keeper = keeper.CopyKeeper(study, reception)
+        self.keeper.tick()
+
+    def upload(self, site, token, content=CONTENT, lacks=()):
+        for x in (wire.Parcel(token, [*lacks], 0), wire.ParcelPiece(token, [content])):
+            self.keeper.receive(self.guests[site], x)
+        self.keeper.tick()
+
+
+@pytest.mark.parametrize("fault", [None, "stale", "long", "partial", "void"])
+def test_a_copy_is_made_only_of_what_was_asked_for(fault, tmp_path, monkeypatch):
+    hub = Hub(tmp_path, monkeypatch)
+    [], [], [first], [second] = hub.sent
+    hub.upload(2, first.token)
+    hub.keeper.discard_after(1 if fault == "void" else 2)
+    rest = {
+        "long": [np.tile(CONTENT, 2)],
+        "partial": [CONTENT[:-52], ["rules/site.0/anchor"]],
+    }
+    hub.upload(1 if fault == "stale" else 3, second.token, *rest.get(fault, ()))
+    hub.keeper.close()
+    assert hub.shelf.write.called == (fault is None)
+
+
+def test_a_site_that_was_not_asked_can_send_no_parcel():
+    with pytest.raises(ValueError, match="out of turn"):
+        Guest(0, 0).owed.check({"kind": "parcel piece"}, [("uint8", (1,))])
+    with pytest.raises(ValueError, match="other arrays"):
+        journeys._check_arrays({"kind": "parcel piece"}, [("uint8", (2**30,))])
+
+
+def test_a_waiting_site_goes_before_the_copy(tmp_path, monkeypatch):
+    hub = Hub(tmp_path, monkeypatch)
+    assert hub.keeper.supply(hub.guests[1], ENTRY)
+    copy, stage = hub.sent[3]
+    for request in (copy, stage):
+        hub.upload(3, request.token, CONTENT[:9])
+    assert hub.sent[3][2:] == [wire.Receipt(stage.token)]
+    # The first bytes go on before the others have come.
+    assert hub.keeper.supply(hub.guests[1], ENTRY)
+    assert [x.num_bytes for x in hub.sent[1]] == [0, 9]
+    hub.guests[3].dropped_for = "was revoked"
+    assert not hub.keeper.supply(hub.guests[1], ENTRY)
+
+
+def test_a_full_disk_costs_only_the_copies(tmp_path, monkeypatch):
+    hub = Hub(tmp_path, monkeypatch, problem="too little space")
+    assert not any(hub.sent) and ["too little" in x for x in hub.notes] == [True]
+
+
+def test_another_cut_discards_no_step_unasked(monkeypatch):
+    shelf = mock.Mock(entries=[ENTRY, [4, "a"]], verify=ENTRY.__eq__)
+    monkeypatch.setattr(recut, "Shelf", lambda _: shelf)
+    old, new = ({"fields": {"blocks of the stages": x}} for x in ("1, 2", "2, 1"))
+    study, record = SimpleNamespace(meta=new), Record(meta=old, saved=[[5, "a"]])
+    with pytest.raises(SetupError, match="lacks the 3 steps after step 2"):
+        recut.plan_recut(study, record, False, print)
+    recut.plan_recut(study, record, True, print)
+    assert record.saved == [ENTRY]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_only_the_same_replica_keeps_its_residuals(tmp_path):
+    more = "replicas over site { compression = topk(0.1) }"
+    text = write_scheme(tmp_path, mesh="site = 2; stage = 2", more=more)
+    program = compile_stages(text, tmp_path)[1][0].island.program
+    state = program.init(jax.random.key(0))
+    private, arrays = find_private_names(state, "site"), leaves.to_arrays(state)
+    ones = {n: np.ones(x.shape, x.dtype) for n, x in arrays.items() if n != "step"}
+    assert private & ones.keys()
+    for replica, expected in enumerate([set(), private & ones.keys()]):
+        built = leaves.to_arrays(
+            build_state(program, replica, offer()[0], ones.items())
+        )
+        assert {name for name, x in built.items() if not np.any(x)} == expected
