@@ -35,10 +35,19 @@ class LeavingLink:
         link: Leads to the coordinator.
         note: Receives messages for the user.
         is_stage: Whether the site is a stage, which may ask to leave at any time.
+        end_hold: Has `link` fail if the coordinator is away, who could not answer.
     """
 
-    def __init__(self, link: Link, note: LogFn, *, is_stage: bool = False) -> None:
+    def __init__(
+        self,
+        link: Link,
+        note: LogFn,
+        *,
+        is_stage: bool = False,
+        end_hold: Callable[[], None] = lambda: None,
+    ) -> None:
         self._is_stage = is_stage
+        self._end_hold = end_hold
         self._link, self._note = link, note
         self._is_training = False
         self._stop: Callable[[], Any] | None = None  # the handler that was put off
@@ -71,6 +80,7 @@ class LeavingLink:
         when = "after this round, so that no site has to repeat private steps"
         if self._is_stage:
             when = "once all stages have saved the step under way"
+            self._end_hold()
             # The signal may have come in the middle of another `send`.
             threading.Thread(target=self._ask_to_leave, daemon=True).start()
         self._note(f"stopping {when}; repeat the signal to exit immediately")

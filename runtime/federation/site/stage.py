@@ -188,7 +188,9 @@ class StageSite:
         """Trains until the coordinator tells the run's result."""
         study, site, progress = self.study, self._site, self._progress
         saved, norms = self._store.list_histories, self._state.dialog.norms
-        leaving = LeavingLink(copying, progress.note, is_stage=True)
+        leaving = LeavingLink(
+            copying, progress.note, is_stage=True, end_hold=link.end_hold
+        )
         guard = StageGuard(leaving, study, site, saved, norms=norms)
         watched = ProgressLink(self._time_steps(guard, link), study, self._state)
         duties = partial(

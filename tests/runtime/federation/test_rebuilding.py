@@ -38,6 +38,7 @@ from tests.runtime.federation.stages.test_served_stages import (
     open_replicas,
     read_served_run,
 )
+from tests.runtime.federation.test_private_study import POLICY, count_draws, write_study
 
 EMPTY = Remains("", 0, [], {})
 OLD, NEW, UNDONE = [4, "a"], [8, "b"], [12, "a"]
@@ -145,12 +146,12 @@ def forget_coordinator(study):
     study.coordinator.notes.clear()
 
 
-def lose_coordinator(study, monkeypatch, **options):
+def lose_coordinator(study, monkeypatch, policy=None, **options):
     """Serves until the coordinator is killed, and stops the sites as they redial."""
 
     def attend(site):
         with pytest.raises(KilledError):
-            study.join(site)
+            study.join(site, policy)
 
     with monkeypatch.context() as patch:
         futures = [study.start(partial(attend, x)) for x in range(study.num_sites)]
@@ -218,13 +219,25 @@ def test_replicas_go_on_after_mistakes_and_keep_their_best(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
+def test_a_privacy_budget_goes_on(tmp_path, monkeypatch):
+    text = write_study(train="checkpoint = 4", steps=80)
+    study = Consortium(tmp_path, text, monkeypatch)
+    study.coordinator.at[12] = kill
+    lose_coordinator(study, monkeypatch, POLICY)
+    assert study.train(POLICY, rebuilds=True).steps == 80
+    assert count_draws(study, 1) == 84  # The round after step 8 was drawn twice.
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
 def test_stages_outlive_a_coordinator_midway_and_one_at_the_end(tmp_path, monkeypatch):
-    study = open_replicas(tmp_path, monkeypatch, train="checkpoint = 2")
+    settings = {"more": "replicas over site {}", "train": "checkpoint = 2"}
+    study = open_replicas(tmp_path, monkeypatch, **settings)
     study.coordinator.at[5] = kill
     lose_coordinator(study, monkeypatch, num_hosts=4)
+    shutil.rmtree(study.site_dir(1))  # Its replica has to supply it.
     with monkeypatch.context() as patch:
-        patch.setattr(Handover, "run", lambda *_: kill())
+        patch.setattr(Handover, "run", lambda *_, **__: kill())
         lose_coordinator(study, monkeypatch, rebuilds=True)
     study.train(rebuilds=True)
     assert [x["step"] for x in read_served_run(study).select("begun")] == [6]

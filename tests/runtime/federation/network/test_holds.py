@@ -1,5 +1,6 @@
 """A held stream outlasts any outage, and yet keeps nobody from ending it."""
 
+import signal
 import threading
 import time
 from types import SimpleNamespace
@@ -7,10 +8,15 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.common.breaking_link import BreakingLink
+from diamond.dsl.load import load_stored
 from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.federation.network import hold, hub, site, stream
 from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.site.leaving import LeavingLink
+from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.helpers.hubs import HELLO, TIMEOUT, serving
+from tests.helpers.studies import write_scheme
 from tests.helpers.transports import wait_until
 
 HOUR = 3600.0
@@ -107,6 +113,21 @@ def test_neither_closing_nor_the_end_of_a_hold_waits_for_the_absent(line):
     for end in (line.near._stream, line.hub._latest[0]):
         end._count_tick(0)
         assert end.ending
+
+
+def test_the_first_signal_stops_a_stage_whose_coordinator_is_away(line):
+    link = LeavingLink(line.near, print, is_stage=True, end_hold=line.near.end_hold)
+    link._is_training = True
+    cut_for_an_hour(line)
+    with (
+        pytest.raises(RunInterruptedError),
+        raise_on_stop_signals("stopped"),
+        link.defer_signals(load_stored(write_scheme(""))),
+    ):
+        signal.raise_signal(signal.SIGTERM)
+        line.near._stream._count_tick(0)
+        assert line.near.has_message()
+        link.receive()
 
 
 def test_only_time_in_contact_counts_as_a_stall(line, monkeypatch):
