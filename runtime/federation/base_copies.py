@@ -128,6 +128,11 @@ class BaseCopy:
         self.check_settings()
         self.check_weights()
 
+    def recheck(self, may_lack: bool) -> None:
+        """Compares the coordinator's base once training has ended."""
+        self.check_settings()
+        self.check_weights(may_lack=may_lack, has_trained=True)
+
 
 def _refuse(difference: str) -> UnequalBaseError:
     return UnequalBaseError(

@@ -219,12 +219,14 @@ class SiteReady(Ready):
         start: The norm and a fixed projection of the site's initial weights, by which
             the coordinator checks that all sites start from the same weights.
         held: The `[step, history]` of a state that it still has in memory, if any.
+        base: From a stage, the digest of each of its pretrained parameters.
     """
 
     saved: list[list[Any]]
     digest: Any
     start: list[float]
     held: list[list[Any]]
+    base: dict[str, str] | None = None
 
 
 class Lap(Message, kind="lap"):

@@ -21,7 +21,8 @@ from diamond.runtime.actors.rounds.protocol import Contribute, Post, Train
 from diamond.runtime.actors.transports.interface import LossReason
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation import protocol
-from diamond.runtime.federation.base_copies import BaseDigests
+from diamond.runtime.federation.base_copies import WEIGHTS, BaseDigests
+from diamond.runtime.federation.coordinator.base_pins import pin_stage
 from diamond.runtime.federation.coordinator.group_watch import EXPECT_PACE, GroupWatch
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
@@ -34,6 +35,7 @@ from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import CLOSED, Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import BaseStudy, find_served_pipeline
 from diamond.runtime.hub.imported.folder import Listing
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
@@ -229,11 +231,23 @@ class Reception:
                 "starts from other weights than the coordinator; use the same "
                 "version of JAX"
             )
+        elif difference := self._pin_base(guest, ready, study):
+            reason = difference
         else:
             guest.saved = ready.saved
             return True
         self.drop(guest, reason)
         return False
+
+    def _pin_base(
+        self, guest: Guest, ready: protocol.SiteReady, study: BaseStudy
+    ) -> str | None:
+        """Pins the pretrained weights of a stage, or returns how they differ."""
+        if not (self.base and isinstance(study, StageStudy)):
+            return None
+        guest.base = ready.base or {}
+        own = self.base.get(WEIGHTS, {})
+        return pin_stage(study, guest, self.list_ready(), own, bool(self.record.saved))
 
     def list_ready(self) -> list[Guest]:
         """Returns the connections whose sites are ready to train."""

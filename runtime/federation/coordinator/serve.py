@@ -174,7 +174,10 @@ def _serve(
         if start and start.changes:
             serving.check_change(study, start, record, options.root)
         resumed = branches.find_resumed_run(record, options.branch_from, run.path)
-        base = offer_base(scheme, options.root, run.path, resumed, progress.note)
+        may_lack = serving.hosted is not None
+        base = offer_base(
+            scheme, options.root, run.path, resumed, progress.note, may_lack=may_lack
+        )
         listen = _recall_port(options.listen, run.path, progress)
         authority = Authority.create(
             run.path, name=scheme.name, num_sites=num_sites, address=listen
@@ -241,7 +244,7 @@ def _serve(
             record.served = []
         # The final model takes its frozen weights from files that may have been
         # overwritten during the run.
-        BaseCopy(scheme, options.root, run, base, progress.note).check()
+        BaseCopy(scheme, options.root, run, base, progress.note).recheck(may_lack)
         handover = Handover(study, reception, lambda: bool(signals), options.patience)
         serving.hand_over(study, handover, run)
         if not record.has_model:

@@ -97,7 +97,10 @@ class GuardedLink(ABC, Generic[StudyT]):
                 self._begin()
                 about = study.digest, study.start_sketch
                 message = protocol.SiteReady(
-                    shorten_saved(self._list_saved()), *about, []
+                    shorten_saved(self._list_saved()),
+                    *about,
+                    [],
+                    base=study.base_digests,
                 )
             case Done(losses, converged, replica, metrics):
                 # Only the round's means leave. The loss of a single step depends on

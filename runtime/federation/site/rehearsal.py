@@ -52,6 +52,10 @@ def rehearse_site(
         stages = plan_stages(hosted, Path(), run, assumed, note, own=opened.data)
         for line in stages.budget.describe():
             note(line)
+        for stage in range(stages.num_stages):
+            for line in stages.describe_files(stage):
+                note(line)
+        stages.shards.require(stages.list_unread(site))
         return describe_study(scheme, site, "the scheme", (stages.session.data, stages))
     policies = collect_policies(scheme, Path(), own)
     check_budgets(scheme, Path(), policies, note)

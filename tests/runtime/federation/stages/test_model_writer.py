@@ -8,9 +8,11 @@ import pytest
 import diamond
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.checkpoints import leaves
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_copies import offer_base
 from diamond.runtime.federation.stages.model_writer import ModelWriter
+from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.study import plan_stages
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -32,7 +34,9 @@ def open_writer(root, model="", train=""):
     run = RunDirectory(root / "run")
     run.checkpoints.mkdir(parents=True)
     offer_base(scheme, root, run.path, None, print)
-    study = plan_stages(find_hosted_pipeline(scheme), root, run, None, print)
+    hosted = find_hosted_pipeline(scheme)
+    own = open_own_data(hosted, 0, ReadOptions(root), None)
+    study = plan_stages(hosted, root, run, own.assume_alike(hosted), print)
     run.write_inputs(study.session.inputs)
     arrays = leaves.to_arrays(study.init(0)) | leaves.to_arrays(study.init(1))
     layouts = study.list_model(0).trained | study.list_model(1).trained

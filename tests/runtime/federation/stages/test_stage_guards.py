@@ -121,6 +121,7 @@ def make_study(num_replicas=1, every=1, batch_bytes=512, quorum=None):
         ),
         digest="",
         start_sketch=[],
+        base_digests=None,
     )
     study.make_allowance = partial(StageStudy.make_allowance, study)
     return study
