@@ -376,7 +376,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             num_whole = len(list_whole_teams(save.savers, self._study.num_stages))
             if num_whole >= (1 if self._study.quorum else self._config.num_ranks):
                 if not save.is_restored:
-                    self._record_checkpoint(*save.entry, self._controller.best_step)
+                    best = self._controller.best_step
+                    self._record_checkpoint(step, save.entry[1], best)
                 self._deliveries.append((min(save.savers), Saved(step)))
             elif not training:
                 return  # A site that rolls back may still report it.
