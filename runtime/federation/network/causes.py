@@ -21,7 +21,8 @@ from diamond.runtime.federation.network.rpc import grpc
 PROBE_SECONDS = 5.0
 _CERTIFICATE = "certificate_verify_failed|bad_signature|peer name|hostname verification"
 _NAME = "errors resolving|(dns|name) resolution|address lookup|getaddrinfo"
-_TIMEOUT = "timed out|timeout|deadline exceeded"
+# A site closes the channel itself if a call has been silent for too long.
+_TIMEOUT = "timed out|timeout|deadline exceeded|channel closed"
 _NO_ROUTE = "unreachable|no route"
 # Each entry has a pattern in gRPC's text, and what it means. The first match counts.
 _DIRECT_CAUSES = (
