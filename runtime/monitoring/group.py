@@ -24,7 +24,8 @@ class SiteStatus:
         name: Its name, if its invitation has one.
         replica: The pipeline that it belongs to.
         stage: Its place in that pipeline.
-        state: `"away"`, `"preparing"` until it has compiled, `"ready"` or `"training"`.
+        state: `"away"`, `"preparing"` until it has compiled, `"waiting"` for other
+            sites or for its state, or `"training"`.
         device: The kind of its devices, in its own words.
         computing: The share of its recent steps in which it has not waited.
         waiting: The share in which it has waited for a message.
@@ -67,7 +68,7 @@ class GroupStatus:
 
     Attributes:
         sites: All sites, in order.
-        replicas_out: The replicas that have a site which is not training.
+        replicas_out: The replicas that do not train.
         pace: What limits the other replicas, once all their sites have reported.
     """
 
@@ -85,13 +86,25 @@ def read_group(run_dir: Path) -> GroupStatus | None:
     """Returns the group that a live coordinator has published, if it is readable."""
     names = read_site_names(run_dir)
     try:
-        rows = read_presence(run_dir)["group"]
+        presence = read_presence(run_dir)
+        rows = presence["group"]
         sites = [_read_site(i, names.get(str(i)), row) for i, row in enumerate(rows)]
-        out = sorted({x.replica for x in sites if x.state != "training"})
+        out = _list_replicas_out(sites, presence["least"])
         pace = _find_pace([x for x in sites if x.replica not in out], rows)
     except (LookupError, TypeError, ValueError, ArithmeticError):
         return None
+    for site in sites:
+        # Such a site is in the middle of a step, which it cannot finish for now.
+        if site.replica in out and site.state == "training":
+            site.state = "waiting"
     return GroupStatus(sites, out, pace)
+
+
+def _list_replicas_out(sites: list[SiteStatus], min_sites: int) -> list[int]:
+    """Returns the replicas that lack a site, or all if too few others remain."""
+    out = {x.replica for x in sites if x.state != "training"}
+    has_enough = sum(x.replica not in out for x in sites) >= min_sites
+    return sorted(out if has_enough else {x.replica for x in sites})
 
 
 def _read_site(number: int, name: str | None, row: Any) -> SiteStatus:

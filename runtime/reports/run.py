@@ -65,9 +65,9 @@ def report_run(run_dir: Path) -> Report:
         warnings.append(
             f"This run has not finished: {status.state} at step {status.step:,}."
         )
-    # A coordinator has no checkpoint until the run ends, so until then the scheme and
-    # the libraries' versions come from `served`, the record that `diamondc serve` keeps
-    # of the run.
+    # A coordinator may have no checkpoint until the run ends. The scheme and the
+    # libraries' versions then come from `served`, the record that `diamondc serve`
+    # keeps of the run.
     meta = {"scheme": served.scheme, **served.meta}
     label = partial(label_sites, run_dir)
     try:

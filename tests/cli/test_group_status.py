@@ -60,8 +60,8 @@ class Group:
             self.hear(site, SiteDone(loss=None))
             assert self.hear(site, replace(USUAL, **figures)) is None
 
-    def show(self, call, *options):
-        Roster(self.reception, None, self.folder, 6)._publish()
+    def show(self, call, *options, least=3):
+        Roster(self.reception, None, self.folder, least)._publish()
         return call("status", self.folder, *options)[1]
 
 
@@ -100,8 +100,10 @@ def test_a_replica_with_an_absent_site_is_out(group, call):
     group.reception.send(group.reception.guests[0], rounds.Rollback())
     text = " ".join(group.show(call).split())
     assert "1 1 of replica 0 away a ?[2J 90% 10% 8 Mbit/s not measured" in text
-    assert "0 0 of replica 0 ready" in text and "replica 0 is out" in text
+    assert "0 0 of replica 0 waiting" in text and "replica 0 is out" in text
     assert "the device of site 5 sets the pace" in text
+    assert "2 2 of replica 0 waiting" in text
+    assert "training waits" in group.show(call, least=6)  # There is no quorum.
     del group.reception.guests[3]
     assert "waiting  0/7" in (text := group.show(call)) and "is out" not in text
 
@@ -111,7 +113,7 @@ def test_a_damaged_file_shows_no_group(group, call, damage):
     group.report(0)
     assert "computing" in group.show(call)
     write_presence(
-        group.folder, group=[read_presence(group.folder)["group"][0] | damage]
+        group.folder, least=1, group=[read_presence(group.folder)["group"][0] | damage]
     )
     code, text, _ = call("status", group.folder)
     assert code == 0 and "computing" not in text

@@ -52,6 +52,8 @@ FROM_SITE = (
     _POST,
     '{"kind": "measured", "step": 2, "metrics": {"loss": 0.5}}',
     '{"kind": "meet", "attempt": 0, "last": true, "ops": [["all-reduce", false, []]]}',
+    '{"kind": "pace", "device": "cpu", "step_seconds": 2.0, "waiting_seconds": 1.5, '
+    '"sent_bytes": 8.0, "received_bytes": 4.0, "down": null}',
     '{"kind": "leave"}',
     '{"kind": "end"}',
     '{"kind": "has model", "inputs": 400}',

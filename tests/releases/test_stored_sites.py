@@ -151,6 +151,7 @@ def test_a_stopped_served_run_goes_on(feature, reopen, call_json):
     assert [x["step"] for x in events if x["event"] == "begun"] == [0, saved_step]
     # The sites have not agreed to send their norms, and are not asked to.
     assert not any(any(x.get("norms", ())) for x in events)
+    assert '"pace"' not in (study.site_dir(0) / "audit.jsonl").read_text()
     assert not any("changed since" in text for text in study.shown)
     assert 0 < saved_step < resumed["result"]["steps"]
     assert_weights(study.run_dir, resumed["weights"], atol=1e-5)

@@ -81,7 +81,7 @@ class GroupWatch:
         """Returns each site's place, state and figures, given the live connections."""
         states = {}
         for guest in guests:
-            idle = "preparing" if guest.saved is None else "ready"
+            idle = "preparing" if guest.saved is None else "waiting"
             is_training = guest.connection in self._training
             states[guest.site] = "training" if is_training else idle
         return [

@@ -8,7 +8,7 @@ the later frame has taken. It includes neither the latency nor any pause of the 
 import math
 from collections import deque
 
-NUM_GAPS = 256  # The rate is that of this many recent frames.
+NUM_GAPS = 128  # The rate is that of this many recent frames.
 MIN_TIMED_BYTES = 2**15  # With fewer, the rate would mostly show the threads' timing.
 # Frames are cut so that they cross in far less time, so a longer gap is an outage.
 MAX_GAP_SECONDS = 5.0
