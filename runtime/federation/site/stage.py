@@ -213,7 +213,7 @@ class StageSite:
                     while not isinstance(watched.receive(), Rollback):
                         pass
         except FinishedError as finished:
-            [finish] = finished.args
+            finish: protocol.Finish = finished.args[0]
         except DivergedError as error:
             raise protocol.StageOverflowError(
                 f"{error}; the cause may lie in another stage, so see the "
