@@ -4,6 +4,7 @@ import contextlib
 import shutil
 import signal
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -105,8 +106,10 @@ def test_lora_keeps_its_bits_although_each_site_loses_its_disk(tmp_path, monkeyp
 
 def test_a_damaged_copy_gives_way_to_the_one_before(tmp_path, monkeypatch):
     def damage_and_kill():
-        files = group.run_dir.glob("checkpoints/step-00000004/**/c/0/0")
-        (file := max(files)).write_bytes(b"x" + file.read_bytes()[1:])
+        files = group.run_dir.glob("checkpoints/step-00000004/**/c/**/0")
+        (file := max(filter(Path.is_file, files))).write_bytes(
+            b"x" + file.read_bytes()[1:]
+        )
         kill()
 
     group = Group(tmp_path, monkeypatch, train=LORA, steps=9)
@@ -148,3 +151,16 @@ def test_a_pipeline_gains_a_replica_and_an_average(tmp_path, monkeypatch):
     assert group.list_starts() == [0, step, 8]
     losses = [np.mean(x["losses"]) for x in iter_events(group.run_dir, ["met"])]
     assert max(losses[step:]) < losses[0]
+
+
+def test_the_best_step_outlives_a_stage_that_trains_nothing(tmp_path, monkeypatch):
+    # The worst loss counts as the best, so that the result is an early step.
+    train = f"{LORA}; evaluate = 2; keep = best(better = higher)"
+    group = Group(
+        tmp_path, monkeypatch, train=train, pipeline="blocks = [2, 0]", steps=9
+    )
+    group.after_copy(0, 2)
+    group.after_copy(0, 4)
+    group.after_copy(1, 6, kill)
+    assert group.train().best_step == read_run(group.run_dir).step == 2
+    assert group.list_starts() == [0, 6]

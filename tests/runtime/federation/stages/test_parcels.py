@@ -233,7 +233,7 @@ def test_another_cut_discards_no_step_unasked(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
 def test_only_the_same_replica_keeps_its_residuals(tmp_path):
-    more = "replicas over site { compression = topk(0.1) }"
+    more = "replicas over site { compression = topk(density = 0.1) }"
     text = write_scheme(tmp_path, mesh="site = 2; stage = 2", more=more)
     program = compile_stages(text, tmp_path)[1][0].island.program
     state = program.init(jax.random.key(0))
