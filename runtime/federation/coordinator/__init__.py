@@ -13,6 +13,7 @@ Start reading at `serve_sites` in `serve.py`, which takes a run through these st
 3. `handover.py` fetches from the sites what `final_model.py` needs, and lets them go.
 
 If the run's record is lost, `rebuild.py` first recovers it from the sites.
+`copies/` keeps a copy of a pipeline's stages, and collects its final model.
 `serving.py` chooses once between what replicas and stages need, such as
 `stage_questions.py`. `roster.py` publishes which sites are connected, and what
 `group_watch.py` knows of stages.

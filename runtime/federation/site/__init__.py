@@ -7,7 +7,8 @@ Start reading at `join_study` in `join.py`, which takes a site through these sta
 2. A `RoundMember` trains, and `duties.py` gives it the site's data and checkpoints.
 3. `farewell.py` fetches the final model or hands it in.
 
-For a stage of a pipeline, `stage.py` and `stage_duties.py` do the same.
+For a stage of a pipeline, `stage.py` and `stage_duties.py` do the same, and `copies/`
+sends and receives its checkpoints.
 
 The member talks to the coordinator through a stack of *links*. Each has `send` and
 `receive`, does one job, and passes the message on. From the member outwards, they are:
