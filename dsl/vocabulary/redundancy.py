@@ -32,6 +32,9 @@ class Quorum(Redundancy):
     that it would miss the end of `grace`. A late member's update enters the next
     exchange, where it counts as much as a fresh one. That member then copies the
     others' parameters and optimizer state.
+
+    If the sites of `serve` are the stages of a pipeline, a slow replica is waited for.
+    The others go on without one that has a lost site, once `grace` is over.
     """
 
     members: int = arg("minimum number of replicas per exchange", minimum=1)
