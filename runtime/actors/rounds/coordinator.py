@@ -148,8 +148,10 @@ class RoundCoordinator:
         """Continues without a lost member, or rolls back if too few remain."""
         self._blocked.discard(member)
         self._spares.discard(member)
-        # A pipeline's last checkpoint and evaluation are repeated after any loss.
-        if self._finishers and not self._config.is_paced:
+        # A pipeline's end is repeated if it loses the first team, which evaluates, or
+        # one that its quorum needs.
+        is_needed = member in [*self._finishers][: self._config.min_members]
+        if self._finishers and not (self._config.is_paced and is_needed):
             # Sites all finish at once, so only the loss of the last one matters.
             others = self._finishers.keys() - {member}
             is_first = member == next(iter(self._finishers))

@@ -107,6 +107,11 @@ class Pacer:
         """Returns the teams that are still loading the state with which they join."""
         return [team for team, x in self._teams.items() if x.latest.catches_up]
 
+    @property
+    def has_leader(self) -> bool:
+        """Whether some team is training, which newcomers could join."""
+        return len(self.list_newcomers()) < len(self._teams)
+
     def cut_round(self) -> None:
         """Ends the round with the step that the fastest team is taking."""
         steps = (x.latest.step + 1 for x in self._teams.values())
@@ -119,8 +124,7 @@ class Pacer:
         own = self._teams[team]
         if isinstance(message, Done) and own.latest.catches_up:
             others = (x.latest for x in self._teams.values())
-            step = min((x.step for x in others if not x.catches_up), default=self.step)
-            own.first_step = max(step, own.latest.step)
+            own.first_step = min(x.step for x in others if not x.catches_up)
             return [(team, _move_on(own.latest, own.first_step))]
         if isinstance(message, Done):
             own.reports.append(message)

@@ -85,12 +85,18 @@ class Teams:
 
     def tick(self, now: float) -> Replies:
         """Proceeds without the missing teams if the deadline has passed."""
-        replies = self._divide(self._rounds.tick(now))
-        # A stop, which a tick always follows, does not wait for a newcomer's download.
-        while self._is_stopping and self._pacer and self._pacer.list_newcomers():
-            first = self._teams[self._pacer.list_newcomers()[0]].members[0]
-            replies += [(first, protocol.Rollback()), *self._break_up(first, now)]
-        return replies
+        # A tick also follows each stop.
+        return self._divide(self._rounds.tick(now)) + self._dismiss_newcomers(now)
+
+    def _dismiss_newcomers(self, now: float) -> Replies:
+        """Sends back the teams that catch up, at a stop or if none is left to join."""
+        pacer = self._pacer
+        newcomers = pacer.list_newcomers() if pacer else []
+        if not (pacer and newcomers and (self._is_stopping or not pacer.has_leader)):
+            return []
+        first = self._teams[newcomers[0]].members[0]
+        # Breaking this team up leads here again, for the next one.
+        return [(first, protocol.Rollback()), *self._break_up(first, now)]
 
     def stop(self) -> None:
         """Saves and ends the run after the current round, which a pacer cuts short."""
@@ -178,7 +184,7 @@ class Teams:
         replies = self._divide(self._rounds.remove_member(team.number, now))
         if self._pacer:  # Any teams that train on may have been waiting for this one.
             replies += self._divide(self._pacer.advance(self._rounds, now))
-            replies += self._pacer.regroup()
+            replies += self._pacer.regroup() + self._dismiss_newcomers(now)
         if team.generation is None:  # They have not begun, and so are still ready.
             self._ready.update(others)
             return replies

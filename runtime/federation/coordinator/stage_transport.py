@@ -12,7 +12,7 @@ a `quorum`, it is dropped once the `grace` is over, if enough other teams are wh
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -37,6 +37,7 @@ from diamond.runtime.federation.expectations import (
     expect_done,
     shorten_saved,
 )
+from diamond.runtime.federation.network.site import MAX_RETRY_SECONDS
 from diamond.runtime.federation.stages.posts import Allowance
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.system.notes import as_warning
@@ -44,6 +45,8 @@ from diamond.runtime.system.notes import as_warning
 # Beside the posts of two steps and the batches of a round, a site's queue may hold this
 # many other messages.
 SPARE_MESSAGES = 32
+# After an outage of the coordinator's own link, all sites have dialed within this time.
+REDIAL_SECONDS = 2 * MAX_RETRY_SECONDS
 
 
 @dataclass(kw_only=True)
@@ -81,9 +84,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         self._saves: dict[int, PendingSave] = {}  # by step
         self._start: Entry | None = None
         self._supplied: tuple[int, ...] = ()  # These replicas lacked that checkpoint.
-        self._unsupplied: dict[
-            int, Entry
-        ] = {}  # what each member has last failed to get
+        self._unsupplied: dict[int, Entry] = {}  # Each member has failed to get this.
+        self._short_at = self.now()  # This is when too few sites were last in contact.
         self._awaited: list[int] = []  # The user knows that a start waits for these.
 
     @contextlib.contextmanager
@@ -97,9 +99,12 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         finally:
             self.copies.close()
 
-    def _choose_start(self) -> tuple[Entry | None, list[int]]:
-        idle = (x.guest for x in self._members.values() if x.is_idle)
-        held = {guest.site: guest.saved or [] for guest in idle}
+    def _choose_start(
+        self, sites: dict[int, _Stage] | None = None
+    ) -> tuple[Entry | None, list[int]]:
+        """Chooses by what some `sites` have, by default those that wait for a start."""
+        sites = sites or {x.guest.site: x for x in self._members.values() if x.is_idle}
+        held = {site: x.guest.saved or [] for site, x in sites.items()}
         stages = [*map(self._study.list_replicas, range(self._study.num_stages))]
         return choose_start(
             self._record.saved, self.copies.list_entries(), held, stages
@@ -244,17 +249,25 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         has_names = type(value) is dict and sorted(value) in ([], names)
         return has_names and all(type(x) is float for x in value.values())
 
-    def _list_in_contact(self) -> list[int]:
-        """Returns the replicas that train, and none of whose sites is silent."""
+    def _list_present(self) -> dict[int, _Stage]:
+        """Returns the sites that are ready and not silent, by their numbers."""
         hub, sites = self._reception.hub, self._members.values()
-        training = (x.guest for x in sites if x.is_training and not x.is_idle)
-        present = {x.site for x in training if not hub.get_absence(x.connection)}
-        return list_whole_teams(present, self._study.num_stages)
+        return {
+            x.guest.site: x for x in sites if not hub.get_absence(x.guest.connection)
+        }
+
+    def _are_enough(self, sites: Collection[int]) -> bool:
+        teams = list_whole_teams(sites, self._study.num_stages)
+        return len(teams) >= self._config.min_members
+
+    def _list_training(self) -> set[int]:
+        present = self._list_present().items()
+        return {site for site, x in present if x.is_training and not x.is_idle}
 
     @property
     def is_training(self) -> bool:
         """Whether enough teams are in contact to finish their step, and to save it."""
-        return len(self._list_in_contact()) >= self._config.min_members
+        return self._are_enough(self._list_training())
 
     def _watch_sites(self) -> None:
         """Supplies sites that lack their checkpoint, and gives up on silent ones."""
@@ -262,25 +275,37 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         if self._deliveries:  # The coordinator of rounds has yet to hear of something.
             return
         self._complete_saves()
-        quorum = self._study.quorum
+        super()._follow_up(min(self._members, default=0))
         for member, site in [*self._members.items()]:
             guest = site.guest
             if site.lacking and site.lacking[0] not in self._list_unwritten():
                 self._release(site)
                 if site.lacking and not self.copies.supply(guest, site.lacking):
                     self._give_up_supply(member, site.guest, site.lacking)
-            absence = self._reception.hub.get_absence(guest.connection)
-            if absence and not guest.dropped_for:
-                if not site.is_training:  # It has nothing in memory to wait for.
-                    self._reception.drop(guest, "has stayed away")
-                elif quorum and absence > quorum.grace and self.is_training:
-                    reason = "has stayed away, so the other replicas go on"
-                    self._reception.drop(guest, reason)
+        self._watch_absences()
         self._watch_hangs()
+
+    def _watch_absences(self) -> None:
+        """Drops the silent sites that are not worth waiting for."""
+        present, now = self._list_present(), self.now()
+        # A team that waits could take over too, if it can get the latest checkpoint.
+        can_take_over = self._are_enough(present) and not self._choose_start(present)[1]
+        if not (self.is_training or can_take_over):
+            self._short_at = now
+        grace = self._study.quorum.grace if self._study.quorum else math.inf
+        can_go_on = now - self._short_at > max(grace, REDIAL_SECONDS)
+        for site in self._members.values():
+            absence = self._reception.hub.get_absence(site.guest.connection)
+            # A site that does not train has nothing in memory to wait for.
+            is_due = not site.is_training or (can_go_on and absence > grace)
+            if absence and is_due and not site.guest.dropped_for:
+                self._reception.drop(site.guest, "has stayed away, and is given up")
 
     def _give_up_supply(self, member: int, guest: Guest, entry: Entry) -> None:
         """Has a site wait for another start, unless that has led here again."""
-        if self._unsupplied.get(member) == entry:
+        sources = self._study.list_replicas(guest.site % self._study.num_stages)
+        are_all_asked = self._list_present().keys() >= {*sources}
+        if are_all_asked and self._unsupplied.get(member) == entry:
             self._refuse(guest, entry)
         else:
             self._unsupplied[member] = entry
@@ -347,6 +372,11 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             return None
         if not (site.is_training or isinstance(message, Measured)):
             return None  # It was sent before a rollback.
+        if isinstance(message, protocol.Leave) and self._are_enough(
+            self._list_training() - {site.guest.site}
+        ):
+            self.send(member, rounds.Rollback())  # It exits, and the others train on.
+            return None
         if isinstance(message, rounds.Passed):
             # The next instruction allows further posts. Without this check, the last
             # site could have the posts of any number of steps allowed at once.
@@ -387,6 +417,4 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             )
 
     def _follow_up(self, member: int) -> None:
-        """Lets no team that has just lost a site end the run."""
-        if member in self._members:
-            super()._follow_up(member)
+        """Leaves the end to `_watch_sites`, as a loss may first have to undo it."""

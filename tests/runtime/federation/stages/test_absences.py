@@ -1,0 +1,201 @@
+"""The coordinator of two replicas under a quorum meets faults, with stubs as sites."""
+
+import itertools
+from collections import deque
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from diamond.dsl.vocabulary import Quorum
+from diamond.runtime.actors.protocol import End, Saved
+from diamond.runtime.actors.rounds.protocol import Passed, Rollback, RoundConfig
+from diamond.runtime.federation.coordinator import stage_transport
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.protocol import Leave, SiteDone, SiteReady
+from diamond.runtime.federation.record import Record
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import TrainingSchedule
+
+ENTRY, GRACE, STEPS = [2, "a"], 30.0, 6
+
+
+class Group:
+    """Four sites that resume from `ENTRY`. A download never ends by itself."""
+
+    def __init__(self, monkeypatch, empty=(), members=1):
+        self.time, self.has_ended = 0.0, False
+        self.guests, self.told, self.absences, self.dropped = {}, {}, {}, []
+        self._events, self._connections = deque(), itertools.count()
+        study = MagicMock(num_sites=4, num_stages=2, num_steps=STEPS)
+        study.quorum = Quorum(members, GRACE)
+        study.session.scheme.train = SimpleNamespace(
+            archive=None, privacy=None, checkpoint=1000
+        )
+        study.make_round_config = lambda _: RoundConfig(
+            2, members, num_stages=2, is_paced=True
+        )
+        study.ends_round = lambda step: step % 2 == 1
+        study.is_evaluated = lambda *_: True
+        study.list_replicas = lambda stage: range(stage, 4, 2)
+        study.make_allowance().owes_activations = False
+        reception = MagicMock(record=Record(saved=[ENTRY]), drop=self._drop)
+        reception.hub = SimpleNamespace(
+            get_absence=lambda connection: self.absences.get(connection, 0.0),
+            list_sites=lambda: range(4),
+            **dict.fromkeys(("hold", "count_queued", "is_stalled"), lambda *_: 0),
+        )
+        reception.drop_if_hung = lambda *_: None
+        reception.receive = lambda _: self._events.popleft() if self._events else None
+        reception.send = lambda guest, message: self.told.update({guest.site: message})
+        keeper = SimpleNamespace(
+            list_entries=list,
+            supply=lambda guest, entry: (
+                (guest.site + 2) % 4 in self.guests or self.has_copy
+            ),
+            **dict.fromkeys(("tick", "receive", "discard_after"), lambda *_: False),
+        )
+        self.has_copy = False
+        monkeypatch.setattr(stage_transport, "CopyKeeper", lambda *_: keeper)
+        monkeypatch.setattr(stage_transport.StageTransport, "now", lambda _: self.time)
+        self.transport = stage_transport.StageTransport(study, reception, 2, 600)
+        controller = RunController(TrainingSchedule(STEPS))
+        self.teams = self.transport.make_coordinator(controller, lambda *_, **__: None)
+        for site in range(4):
+            self.join(site, [] if site in empty else [ENTRY])
+
+    def _drop(self, guest, reason):
+        guest.dropped_for = reason
+        self.dropped.append(guest.site)
+        self._events.append((self.guests.pop(guest.site), reason))
+
+    def wait(self, seconds=0.0):
+        self.time += seconds
+        for _ in range(12):
+            member, content = self.transport.receive(0) or (0, None)
+            replies = []
+            if isinstance(content, str):
+                replies = self.teams.remove_member(member, self.time)
+            elif isinstance(content, End):
+                self.has_ended = True
+            elif content and not isinstance(content, Saved):
+                replies = self.teams.receive(member, content, self.time)
+            for reply in (*replies, *self.teams.tick(self.time)):
+                self.transport.send(*reply)
+            for site in [x for x in self.guests if self.told.get(x) == Rollback()]:
+                del self.told[site]
+                self._events.append((self.guests[site], SiteReady([], "", [], [])))
+
+    def say(self, site, *messages):
+        self._events.extend((self.guests[site], message) for message in messages)
+        self.wait()
+
+    def join(self, site, saved=(ENTRY,)):
+        self.guests[site] = Guest(next(self._connections), site, saved=[*saved])
+        self.say(site, SiteReady([], "", [], []))
+
+    def kill(self, site):
+        del self.told[site]
+        self._events.append((self.guests.pop(site), "was killed"))
+        self.wait()
+
+    def set_absence(self, sites, seconds):
+        self.absences |= {self.guests[site].connection: seconds for site in sites}
+        self.wait()
+
+    def step(self, *teams):
+        for team in teams:
+            self.say(2 * team + 1, Passed(), SiteDone(loss=1.0))
+            self.say(2 * team, SiteDone(loss=None))
+
+
+@pytest.mark.parametrize(("members", "dropped"), [(1, [3]), (2, [])])
+def test_a_silent_site_is_dropped_only_if_the_others_can_go_on(
+    members, dropped, monkeypatch
+):
+    group = Group(monkeypatch, members=members)
+    group.wait(100)
+    group.set_absence([3], GRACE - 1)
+    assert not group.dropped
+    group.set_absence([3], GRACE + 1)
+    assert group.dropped == dropped
+
+
+def test_after_an_outage_of_the_coordinator_all_have_time_to_return(monkeypatch):
+    group = Group(monkeypatch)
+    group.set_absence(range(4), 1000)
+    group.wait(1000)
+    group.set_absence([0, 1], 0)
+    group.wait(GRACE - 1)
+    assert not group.dropped
+    group.wait(2)
+    assert group.dropped == [2, 3]
+
+
+def test_a_waiting_replica_takes_over_from_one_that_sleeps(monkeypatch):
+    group = Group(monkeypatch)
+    group.kill(3)
+    group.set_absence([0], 1000)
+    group.join(3)
+    for _ in range(2):
+        group.wait(100)
+    assert group.told[3].instruction.group == (1,)
+
+
+def test_a_site_is_not_refused_because_its_source_keeps_failing(monkeypatch):
+    group = Group(monkeypatch, empty=[3])
+    for _ in range(3):
+        group.kill(1)
+        group.join(1)
+    assert not group.dropped
+
+
+def test_a_newcomer_does_not_skip_the_steps_of_a_team_that_is_lost(monkeypatch):
+    group = Group(monkeypatch, empty=[3])
+    group.has_copy = True
+    group.step(0)
+    group.kill(0)
+    group.guests[3].saved = [ENTRY]
+    group.wait(100)
+    given = group.told[3].instruction
+    assert (given.step, given.restores, given.catches_up) == (2, True, False)
+
+
+@pytest.mark.parametrize(("lost", "is_repeated"), [(3, False), (1, True)])
+def test_the_end_is_repeated_only_if_its_evaluator_is_lost(
+    lost, is_repeated, monkeypatch
+):
+    group = Group(monkeypatch)
+    group.step(*[0, 1] * 4)
+    assert [group.told[x].instruction.evaluates for x in (1, 3)] == [True, False]
+    for site in range(4):
+        group.say(site, Saved(STEPS), *[End()] * (site != lost))
+    group.kill(lost)
+    assert group.has_ended != is_repeated
+
+
+@pytest.mark.parametrize("members", [1, 2])
+def test_a_stopped_site_has_all_save_unless_they_can_go_on(members, monkeypatch):
+    group = Group(monkeypatch, members=members)
+    group.say(0, Leave())
+    if members == 1:
+        assert group.transport.leaver is None and group.told.keys() == {2, 3}
+        return
+    assert group.transport.leaver == 0
+    group.teams.stop()
+    group.step(0, 1)
+    last = [x.instruction for x in group.told.values()]
+    assert [(x.step, x.saves, x.evaluates) for x in last] == [(3, True, False)] * 4
+
+
+def test_the_clock_saves_despite_a_long_checkpoint_and_after_a_loss(monkeypatch):
+    group = Group(monkeypatch)
+    group.wait(100)
+    group.step(0, 1)
+    for site in range(3):
+        assert group.told[site].instruction.saves
+        group.say(site, Saved(3))
+    group.kill(3)
+    group.wait(100)
+    group.step(0)
+    assert group.told[0].instruction.saves
