@@ -9,6 +9,7 @@ all of it, and later ones only the *news*. `coordinator/rebuild.py` collects the
 import copy
 import json
 import time
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,10 @@ MAX_MEMO_BYTES = MAX_HEADER_BYTES - 2**20
 SHARED = (
     *("run", "scheme", "gathered", "meta", "saved", "format", "left_out"),
     *("num_restarts", "hosts", "archived", "origin", "former"),
+)
+_TOO_LARGE = (
+    "this run's record is too large for the sites to keep, so --rebuild cannot replace "
+    "this coordinator: back up its directory"
 )
 _LATER = "later evaluations"  # In news, these are to be appended to those so far.
 
@@ -106,10 +111,11 @@ class MemoSource:
         told |= {key: copy.copy(x) for key, x in news.items()}
         if earlier and "evaluations" in news and evaluations[: len(earlier)] == earlier:
             news[_LATER] = news.pop("evaluations")[len(earlier) :]
-        # A run with huge statistics of its columns has to do without memos.
-        if not news or len(json.dumps(memo)) > MAX_MEMO_BYTES:
+        # Only huge statistics of columns make it so large. Python warns once.
+        if news and len(json.dumps(memo)) > MAX_MEMO_BYTES:
+            warnings.warn(_TOO_LARGE, stacklevel=1)
             return None
-        return news | {"time": time.time()}
+        return news | {"time": time.time()} if news else None
 
 
 def keep_news(run_dir: Path, memo: dict[str, Any], news: dict[str, Any]) -> None:

@@ -105,6 +105,8 @@ class SiteStore:
             updated |= store.fingerprint.digests
             is_changed = updated != fields
             is_accepted = may_have_other_data or is_untrained(self.checkpoints)
+            # A stage without data may get some, when its run gains a `quorum`.
+            is_accepted |= STAGE in saved and not any(CONTENTS_KEY in x for x in fields)
             if is_changed and is_accepted:
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT

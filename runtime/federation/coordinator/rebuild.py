@@ -50,11 +50,12 @@ def rebuild_record(
     listen: str,
     timeout: float,
     min_sites: int | None,
+    may_change: bool,
     note: NoteFn,
 ) -> None:
     """Gives `run` the record of the sites' run, unless it has a run by now.
 
-    `listen`, `timeout` and `min_sites` are as in `ServeOptions`.
+    `listen`, `timeout`, `min_sites` and `may_change` are as in `ServeOptions`.
 
     Raises:
         SetupError: If the scheme has masks, or fewer sites than the sites' run.
@@ -76,7 +77,7 @@ def rebuild_record(
         run.path, name=scheme.name, num_sites=num_sites, address=listen
     )
     run.write_info(scheme.name, num_members=num_sites)
-    answers = Answers(num_sites, min_sites, partial(label_sites, run.path))
+    answers = Answers(num_sites, min_sites, partial(label_sites, run.path), may_change)
     owed: dict[int, Expectations] = defaultdict(partial(Expectations, EXPECT_HELLO))
 
     def check(connection: int, site: int, *message: Any) -> None:
@@ -148,14 +149,22 @@ class Answers:
 
     Args:
         max_sites: The most sites that the served scheme can have.
-        min_sites: If so many sites have checkpoints, the others are not waited for.
+        min_sites: With `may_lose`, so many sites with checkpoints are enough.
         label: Formats sites' numbers with their names.
+        may_lose: Whether the user accepts a start that may not be the latest.
     """
 
     def __init__(
-        self, max_sites: int, min_sites: int | None, label: Callable[..., str]
+        self,
+        max_sites: int,
+        min_sites: int | None,
+        label: Callable[..., str],
+        may_lose: bool,
     ) -> None:
-        self._max_sites, self._min_sites, self._label = max_sites, min_sites, label
+        self._max_sites, self._label = max_sites, label
+        self._may_lose = may_lose
+        # The first sites to answer may have been out of the run for days.
+        self._min_sites = min_sites if may_lose else None
         self._remains: dict[int, Remains] = {}
         self._memos: dict[int, Memo] = {}
 
@@ -239,14 +248,14 @@ class Answers:
         later = [x for x in stages if x[1] == memo.history and x[0] > last]
         entries = sorted([*recorded.items(), *later])
         complete = [list(x) for x in entries if len(stages[x]) == memo.num_stages]
-        if not complete or complete[-1][0] < last:
+        if not complete or (complete[-1][0] < last and not self._may_lose):
             # Going on from an older one would delete the rest of this one.
             step = last or max(stages)[0]
+            advice = "have each join with its old directory as --out"
+            if complete:
+                advice += f", or add --change to go on from step {complete[-1][0]:,}"
             raise IncompleteError(
-                f"the sites lack a part of the checkpoint of step {step:,}: have each "
-                "join with its old directory as --out. If that part is lost, and other "
-                "sites have a whole older checkpoint, have all but those join with a "
-                "new --out"
+                f"the sites lack a part of the checkpoint of step {step:,}: {advice}"
             )
         return complete
 

@@ -130,7 +130,7 @@ def serve_sites(
         listen = _recall_port(options.listen, options.run_dir, progress)
         held = options.run and contextlib.nullcontext(options.run)
         with held or open_run(options.run_dir, scheme.name) as run:
-            limits = options.timeout, options.min_sites
+            limits = options.timeout, options.min_sites, options.may_change
             rebuild_record(scheme, run, listen, *limits, progress.note)
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
     if options.branch_from:

@@ -13,7 +13,7 @@ from typing import Any, Generic
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
-from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.actors.check import find_group_problem, find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
@@ -252,6 +252,12 @@ class StageServing(Serving[StageStudy]):
         described = record.gathered.get(SUMMARY, ())
         if None not in described:
             raise _refuse_other_roles(run_dir)
+        count = len((described[0] or {}).get("files", ()))
+        if has_private_files(self.scheme) and 0 < count < self.hosted.num_replicas:
+            raise SetupError(
+                f"{run_dir} began with the files of {count} replicas, and under "
+                f"`partition = files` no others can be added; {WAY_OUT}"
+            )
         record.gathered[SUMMARY][1:] = [None] * (self.num_sites - 1)
 
     def recut(

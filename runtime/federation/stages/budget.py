@@ -88,7 +88,10 @@ class EvaluationBudget:
         if not total or config.held_out != default:
             return total
         sent = self.count_uploads()
-        room = sent.training * MAX_SHARE / (1 - MAX_SHARE) - sent.parameters
+        room = sent.training * MAX_SHARE / (1 - MAX_SHARE)
+        # If the parameters alone exceed the share, too few examples would only spoil
+        # the metrics. `describe` then warns.
+        room = room - sent.parameters if sent.parameters < room else room / 2
         count = max(int(room // sent.microbatch), 1) * sent.rows
         # Each text with a name has a metric, which needs an example.
         return min(max(count, len(self.description["named"])), total)

@@ -94,7 +94,8 @@ def plan_stages(
     options |= {"force_virtual": is_traced, "note": note, "may_lack_shards": True}
     session = open_joined_session(hosted, root, **options)
     if has_files:
-        sizes = tuple(size for size, _ in description["files"])
+        # The description keeps the files of replicas that a new cut has left out.
+        sizes = tuple(x for x, _ in description["files"][: hosted.num_replicas])
         session = replace(session, task=session.task._replace(site_examples=sizes))
     if own is not None:
         preflight(session, note)

@@ -61,8 +61,8 @@ def remain(saved, recorded, history, **fields):
     return Remains("run", 0, saved, news | {"time": float(ord(history))} | fields)
 
 
-def rebuild(run, *answers, min_sites=None):
-    heard = Answers(4, min_sites, lambda *sites: str(sites))
+def rebuild(run, *answers, min_sites=None, may_lose=False):
+    heard = Answers(4, min_sites, lambda *sites: str(sites), may_lose)
     for site, remains in enumerate(answers):
         heard.add(site, remains)
     heard.write_record(run)
@@ -109,12 +109,13 @@ def test_neither_an_empty_nor_a_stale_site_decides_the_start(run):
         ([fresh, fresh, fresh, replace(fresh, restarts=1)], "different runs"),
     ]:
         with pytest.raises(IncompleteError, match=problem):
-            rebuild(run, *answers)
+            rebuild(run, *answers, min_sites=2)
     assert not read_record(run.path).scheme
     assert rebuild(run, stale, stale, fresh, fresh).saved == [OLD, NEW]
     assert rebuild(run, EMPTY, just_saved, just_saved, EMPTY).saved == [OLD, NEW]
     assert rebuild(run, stale, stale, just_saved, stale).saved == [OLD]
-    assert rebuild(run, fresh, fresh, min_sites=2).saved == [OLD, NEW]
+    assert rebuild(run, fresh, fresh, min_sites=2, may_lose=True).saved == [OLD, NEW]
+    assert rebuild(run, stale, stale, fresh, EMPTY, may_lose=True).saved == [OLD]
 
 
 @pytest.mark.parametrize(
@@ -212,7 +213,7 @@ def test_replicas_go_on_after_mistakes_and_keep_their_best(tmp_path, monkeypatch
     forget_coordinator(study)
     futures = *study.start_sites(sites=[0]), study.start(join_late)
     monkeypatch.setattr(Hub, "list_sites", lambda _: {0, 1})
-    study.serve(rebuilds=True, min_sites=1)
+    study.serve(rebuilds=True, min_sites=1, may_change=True)
     assert [x.result(PATIENCE).best_step for x in futures] == [2, 2]
     assert len(summarize_audit(study.site_dir(1))["agreed"]) == 3
     study.assert_all_have_the_model_of(tmp_path / "all" / "run", 1e-6)

@@ -16,9 +16,10 @@ from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.readers import arrays
-from diamond.runtime.failures import DataError, InvalidSchemeError
+from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.coordinator.stage_questions import StageQuestions
 from diamond.runtime.federation.protocol import Summary
 from diamond.runtime.federation.record import Record
@@ -247,3 +248,29 @@ def test_replicas_with_other_files_equal_the_mesh_engine(tmp_path, monkeypatch):
     served = read_run(study.run_dir).tensors
     for name, tensor in read_run(tmp_path / "all" / "run").tensors.items():
         np.testing.assert_allclose(served[name], tensor, 0, BOUND)
+
+
+def test_a_new_cut_leaves_out_the_files_of_a_replica_but_adds_none(tmp_path):
+    text = write_teams(tmp_path, "", has_files=True)
+    first, second = (read(text, tmp_path, site).description for site in (0, 2))
+    study = plan(text, batches.merge_descriptions([first, second, second]))
+    assert len(study.session.task.site_examples) == 2
+    larger = text.replace("site = 2", "site = 4")
+    record = Record(gathered={"summary": [study.description, None]})
+    with pytest.raises(SetupError, match="files of 3 replicas"):
+        choose_serving(load_text(larger)[0], 8).adopt(record, tmp_path)
+
+
+def test_parameters_beyond_the_budget_leave_more_than_one_microbatch(tmp_path):
+    more = "replicas over site { consistency = local(every = 200) }"
+    text = write_default(
+        tmp_path,
+        mesh="site = 2; stage = 2",
+        more=more,
+        steps=200,
+        train="evaluate = 40",
+    )
+    study = plan(text, read(text, tmp_path).description)
+    sent = study.budget.count_uploads()
+    assert sent.parameters > 0.06 * sent.training
+    assert study.description["evaluated"] > 2 * sent.rows
