@@ -1,6 +1,7 @@
 """The coordinator saves what was trained, and readers add the pretrained rest."""
 
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,23 +15,28 @@ from diamond.runtime.federation.base_copies import offer_base
 from diamond.runtime.federation.stages.model_writer import ModelWriter
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.study import plan_stages
+from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
 
 STAGES = "mesh { site = 2 }\nparallelism { pipeline(microbatches = 2) over site }"
 PADDED = 'groups = [group(paths = ["embed", "head/kernel"], frozen = true)]'
 
 
-def open_writer(root, model="", train=""):
-    """Returns a function that saves the initial model, and that model's weights."""
+def write_scheme(root, model="", train=""):
     root.mkdir()
     write_chat_project(root, STAGES)
     split_weights(root / "base")
     path = root / "chat.diamond"
     text = path.read_text().replace("context = 8", f"context = 8; {model}")
     path.write_text(text.replace("steps = 2", f"steps = 2; {train}"))
-    scheme = diamond.load(path)
+    return diamond.load(path)
+
+
+def open_writer(root, scheme):
+    """Returns a function that saves the initial model, and that model's weights."""
     run = RunDirectory(root / "run")
     run.checkpoints.mkdir(parents=True)
     offer_base(scheme, root, run.path, None, print)
@@ -74,7 +80,9 @@ def assert_has_weights(run_dir, expected):
     ids=["plain", "padded"],
 )
 def test_only_the_final_model_includes_the_base(settings, tmp_path):
-    save, weights = open_writer(tmp_path / "old", *settings)
+    save, weights = open_writer(
+        tmp_path / "old", write_scheme(tmp_path / "old", *settings)
+    )
     save(1)
     save(2, is_final=True)
     root = (tmp_path / "old").rename(tmp_path / "new")
@@ -96,3 +104,24 @@ def test_only_the_final_model_includes_the_base(settings, tmp_path):
         diamond.export(source, tmp_path / name, adapter=True)
     first, second = tmp_path.glob("*/adapter_model.safetensors")
     assert first.read_bytes() == second.read_bytes()
+
+
+@pytest.mark.slow
+def test_frozen_weights_in_another_form_are_stored_once(tmp_path):
+    root = tmp_path / "project"
+    scheme = write_scheme(root)
+    base = root / "base"
+    tensors = from_hugging_face(scheme.model, base, read_tensors(base))
+    write_tensors(root / "w.safetensors", {name: x[()] for name, x in tensors.items()})
+    train = replace(scheme.train, pretrained="w.safetensors")
+    data = replace(
+        scheme.data,
+        tokenizer="base/tokenizer.json",
+        template="base/chat_template.jinja",
+    )
+    save, weights = open_writer(root, replace(scheme, train=train, data=data))
+    save(1)
+    (root / "w.safetensors").unlink()
+    save(2)
+    assert len([*root.glob("run/checkpoints/frozen-*")]) == 1
+    assert_has_weights(root / "run", weights)
