@@ -31,15 +31,16 @@ from benchmarks.sites.federation.study import DIAMONDC, PORT
 from diamond.runtime.storage.event_log import Event, iter_events
 
 NUM_SITES = HUB = 4  # The coordinator is the last host.
-ROUND_STEPS, PACE_ROUNDS = 20, 4
-RATE, BURST, DELAY_SECONDS = "1mbit", "4kb", 0.02
+ROUND_STEPS, PACE_ROUNDS = 10, 8
+RATE, BURST, DELAY_SECONDS = "2mbit", "4kb", 0.02
 FREEZE_SECONDS, REACTION_SECONDS, MAX_STALL_SECONDS = 60, 10, 600
+POLL_SECONDS = 3  # Reading the events takes processor time from the sites.
 HEARTBEAT = "--heartbeat", "12"
 SCHEME = """
 model transformer {{
-  layers = 2; width = 64; heads = 4; context = 64; tied = false; positions = rope
+  layers = 2; width = 48; heads = 4; context = 64; tied = false; positions = rope
 }}
-data text {{ batch = 16; held_out = 3 % }}
+data text {{ batch = 32; held_out = 3 % }}
 train {{
   optimizer = adamw(lr = warmup_cosine(peak = 3e-3, warmup = 20 steps))
   steps = {steps}; clip = 1; seed = {seed}
@@ -148,10 +149,10 @@ class Group:
             return [*self._wiped_events, *iter_events(self._find_disk(HUB) / "run")]
         return self._wiped_events
 
-    def count_shards(self) -> dict[int, int]:
-        """Returns how many replicas took each step, when it was last taken."""
+    def list_steps(self) -> dict[int, list[int]]:
+        """Returns the replicas that took each step, when it was last taken."""
         met = (x for x in self.read_events() if x["event"] == "met")
-        return {x["step"]: len(x["losses"]) for x in met}
+        return {x["step"]: x["replicas"] for x in met}
 
     def wait_until(self, holds: Callable[[], bool], seconds: float) -> bool:
         """Returns whether a condition came true in time. Exits if a command fails."""
@@ -160,14 +161,15 @@ class Group:
             for rank, job in self._jobs.items():
                 if job.poll():
                     sys.exit((self._folder / f"host{rank}.log").read_text())
-            time.sleep(0.5)
+            time.sleep(POLL_SECONDS)
         return is_true
 
     def clock_step(self, step: int) -> float:
-        """Waits for a step, and returns the time."""
-        if not self.wait_until(lambda: step in self.count_shards(), MAX_STALL_SECONDS):
+        """Waits for a step, and returns the time at which it was logged."""
+        if not self.wait_until(lambda: step in self.list_steps(), MAX_STALL_SECONDS):
             sys.exit(f"step {step} did not come; the logs are in {self._folder}")
-        return time.monotonic()
+        met = (x for x in self.read_events() if x["event"] == "met")
+        return max(float(x["time"]) for x in met if x["step"] == step)
 
     def finish(self) -> float:
         """Waits until the coordinator has the model, and returns its held-out loss."""
@@ -196,16 +198,31 @@ def disturb(group: Group, steps: int, gap: float, num_planned: int) -> float:
     start = group.clock_step(1)
     kinds = itertools.cycle((Group.reset, Group.freeze, Group.kill, Group.wipe))
     for count in range(1, 2 * num_planned + 2):
-        left = start + count * gap - time.monotonic()
-        if group.wait_until(lambda: steps in group.count_shards(), left):
-            return time.monotonic() - start
+        left = start + count * gap - time.time()
+        if group.wait_until(lambda: steps in group.list_steps(), left):
+            return group.clock_step(steps) - start
         fault = Group.wipe_coordinator if count == num_planned // 2 + 1 else next(kinds)
         site = count // 3 % NUM_SITES  # Each kind of fault comes to several sites.
         where = "" if fault is Group.wipe_coordinator else f" at site {site}"
-        step = max(group.count_shards())
+        step = max(group.list_steps())
         print(f"{count * gap:5.0f} s, step {step}: {fault.__name__}{where}", flush=True)
         fault(group, site)
     sys.exit("the run has taken twice its time, and is not at its end")
+
+
+def count_kept_shards(steps: dict[int, list[int]]) -> int:
+    """Counts each replica's steps, unless it dropped out before their exchange.
+
+    Example:
+        >>> steps = {step: [0] if step == 4 else [0, 1] for step in range(1, 11)}
+        >>> count_kept_shards(steps)
+        16
+    """
+    return sum(
+        all(replica in steps[later] for later in range(step, _round_up(step) + 1))
+        for step, replicas in steps.items()
+        for replica in replicas
+    )
 
 
 def _round_up(steps: float) -> int:
@@ -222,7 +239,7 @@ def measure(folder: Path, seconds: float, gap: float, seed: int) -> None:
     print(f"undisturbed, a step takes {pace:.3f} s; the run has {steps}", flush=True)
     with start_group(folder / "disturbed", steps, seed, is_thin=True) as group:
         taken = disturb(group, steps, gap, int(seconds // gap))
-        loss, batches = group.finish(), sum(group.count_shards().values()) / 2
+        loss, batches = group.finish(), count_kept_shards(group.list_steps()) / 2
     useful = (batches - 1) * pace / taken
     print(f"{batches:g} batches in {taken:.0f} s: {useful:.1%} useful time", flush=True)
     with start_group(folder / "calm", _round_up(batches), seed, is_thin=False) as group:

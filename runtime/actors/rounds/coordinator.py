@@ -277,9 +277,10 @@ class RoundCoordinator:
         step = max(ledger.step, previous.step)  # `ledger.step` drops after a requeue
         base = Instruction(clock=clock, step=step, restores=not self._group)
         # Admit members only right after an exchange. Otherwise they would copy the
-        # leader's local progress, which would then count twice.
+        # leader's local progress, which would then count twice. A pipeline accepts
+        # that, since its round can take hours.
         has_exchanged = self._round_length > 0 and self._ends_round(clock - 1)
-        admits = has_exchanged or base.restores
+        admits = has_exchanged or base.restores or self._config.is_paced
         newcomers = roster.admit(sorted(self._spares)) if admits else []
         self._spares.difference_update(roster)
         receivers = [*(m for m in self._group if m in self._late), *newcomers]

@@ -16,10 +16,10 @@ counted on that team repeats it with the rest. Another stage may have finished i
 by then, and so keeps the lost team's last update. That does no harm, since all
 remaining replicas of each stage have had the same exchange.
 
-A team that is whole again *catches up* at the start of a round. Its first instruction
-has no batch, and only has it load the state of that step, which may first have to cross
-a link. It then joins at the step that the others have reached. They wait for it only if
-they get to the round's last step before that.
+A team that is whole again *catches up* at the start of a round, which may be split in
+two for that. Its first instruction has no batch, and only has it load the state of that
+step, which may first have to cross a link. It then joins at the step that the others
+have reached. They wait for it only if they get to the round's last step before that.
 """
 
 from collections import Counter, deque
@@ -61,7 +61,7 @@ class Pacer:
         self._log_event = log_event
         # These are the bytes that have been posted since the last step was logged.
         self._by_axis, self._by_host = Counter[str](), Counter[str]()
-        self.step = self._round_end = 0
+        self.step = self._round_start = self._round_end = 0
         self._teams: dict[int, _Progress] = {}  # by number
         # An attempt is an index into this list of groups, whose teams are in rank
         # order.
@@ -77,6 +77,7 @@ class Pacer:
                 if given.restores:
                     self.step = self._round_end = given.step
                 if given.step == self._round_end:
+                    self._round_start = given.step
                     self._round_end += len(given.shard_ids)
                 # A team that catches up takes at least the step with the exchange.
                 first = self._round_end - 1 if given.catches_up else given.step
@@ -116,6 +117,13 @@ class Pacer:
         """Ends the round with the step that the fastest team is taking."""
         steps = (x.latest.step + 1 for x in self._teams.values())
         self._round_end = max(steps, default=0)
+
+    def split_round(self) -> None:
+        """Lets a waiting team in early, if half the round is left for its download."""
+        middle = (self._round_start + self._round_end) // 2
+        latest = [x.latest for x in self._teams.values()]
+        if latest and all(x.step < middle and not x.catches_up for x in latest):
+            self.cut_round()
 
     def receive(
         self, rounds: RoundCoordinator, team: int, message: Message, now: float

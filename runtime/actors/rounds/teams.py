@@ -164,6 +164,8 @@ class Teams:
             team = _Team(number, self._roster.sort_by_rank(mates))
         self._teams[team.number] = team
         self._team_of |= dict.fromkeys(team.members, team)
+        if self._pacer:
+            self._pacer.split_round()
         return self._divide(self._rounds.receive(team.number, message, now))
 
     def _assign_spares(self) -> Replies:

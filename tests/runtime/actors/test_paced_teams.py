@@ -355,9 +355,11 @@ def test_the_others_train_while_a_team_is_away_and_while_it_loads_its_state():
     for member in range(4):
         teams.receive(member, Ready(), 0)
     assert teams.remove_member(0, 0) == [(1, Rollback())]
+    for _ in range(2):
+        pass_step(teams, 2, 3)
     for member in (4, 1):
         assert teams.receive(member, Ready(), 0) == []
-    dealt = dict([pass_step(teams, 2, 3) for _ in range(4)][-1])
+    dealt = dict([pass_step(teams, 2, 3) for _ in range(2)][-1])
     assert dealt[4].instruction.catches_up and not dealt[4].instruction.shard_ids
     for _ in range(2):
         pass_step(teams, 2, 3)
@@ -365,3 +367,16 @@ def test_the_others_train_while_a_team_is_away_and_while_it_loads_its_state():
     teams.receive(1, Done([]), 0)
     (_, train), _ = teams.receive(4, Done([]), 0)
     assert (train.instruction.shard_ids, train.instruction.group) == ((12, 14), (0, 1))
+
+
+def test_a_team_that_returns_early_in_a_round_does_not_wait_for_the_next():
+    controller = RunController(TrainingSchedule(STEPS))
+    teams, _ = make_teams(controller, lambda: (0, 0), 2, 2, 7, 1, has_sites=True)
+    for member in range(4):
+        teams.receive(member, Ready(), 0)
+    teams.remove_member(0, 0)
+    for member in (4, 1):
+        teams.receive(member, Ready(), 0)
+    dealt = {member: x.instruction for member, x in pass_step(teams, 2, 3)}
+    assert dealt.keys() == {1, 2, 3, 4} and dealt[4].catches_up
+    assert (dealt[4].step, dealt[2].shard_ids) == (1, (3, 5, 7, 9, 11, 13))

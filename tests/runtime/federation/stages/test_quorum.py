@@ -94,7 +94,7 @@ def test_a_new_machine_gets_its_stage_from_the_other_team(rule, tmp_path, monkey
         study.coordinator.wait_for("site 1 is ready", 2)
 
     is_alone = threading.Event()
-    study.sites[1].at[3], study.sites[2].at[9] = kill, wait_for_site_1
+    study.sites[1].at[3], study.sites[2].at[10] = kill, wait_for_site_1
     if rule != "synchronous":
         # The other team gets to the round's last step before this one has its state.
         is_ahead, note = threading.Event(), study.sites[1].note
@@ -108,7 +108,7 @@ def test_a_new_machine_gets_its_stage_from_the_other_team(rule, tmp_path, monkey
     run = read_served_run(study)
     assert len(run.select("begun")) == 1
     teams = [x["replicas"] for x in run.select("met")]
-    back = 10 if rule == "synchronous" else 15
+    back = 11 if rule == "synchronous" else 15
     assert teams[3:] == [[1]] * (back - 3) + [[0, 1]] * (20 - back)
 
     # All that the replicas must agree on has the same bits in both.
