@@ -8,7 +8,7 @@ gradient comes about differently, in passes that wait for the neighbors' message
 1. `cut.py` decides which blocks and other layers each stage holds.
 2. `passes.py` has what a device computes for one microbatch.
 3. `update.py` has what it computes at the end of a step.
-4. `program.py` compiles both.
+4. `program.py` compiles both, and `groups.py` calls it if replicas are missing.
 
 For `explain` and `plan`, `estimates.py` traces the same functions from shapes alone,
 and `timing.py` predicts the time of a step. `traffic.py` counts the messages' bytes.

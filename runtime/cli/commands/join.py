@@ -106,8 +106,9 @@ def join(
     `quorum` or `partition = files` the first site of each replica. The tokens and
     all activations go to the other sites through the coordinator, and reveal the text,
     so --policy refuses such a scheme. A site's run directory then has only its stage,
-    and the coordinator's has the model. A stage that returns sends all back to the
-    newest checkpoint that every site has.
+    and the coordinator's has the model. One Ctrl-C has all stages save first, unless a
+    `quorum` trains on. A site that lacks its stage's checkpoint fetches it from another
+    replica, or from the coordinator's copy.
 
     When training ends, the coordinator gets the final model from a site, with what is
     needed to prepare its inputs. For text, that includes the whole tokenizer, unless

@@ -58,7 +58,7 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
     type=click.IntRange(min=1),
     metavar="N",
     help="Fewest sites with which training starts and goes on; by default, all start "
-    "it and a majority goes on.",
+    "it, and a majority goes on, or among stages the replicas of any `quorum`.",
 )
 @click.option(
     "--refit",
@@ -110,16 +110,18 @@ def serve(
 
     If that axis has a `pipeline`, site i is stage i, and holds only its part of the
     model. Only site 0 needs the data, and sends the tokens to the others. This machine
-    relays them and all activations, so it sees the data. Every site is needed for every
-    step, and keeps the checkpoints of its stage, so the cut cannot change later. Each
-    machine needs the files of `pretrained`.
+    relays them and all activations, so it sees the data. It also keeps a copy of what
+    the stages have trained, from which a lost site is replaced or the model is cut
+    anew. A site needs only its stage's files of a Hugging Face model.
 
     A pipeline inside an axis of replicas runs on the devices of each site, unless
     --hosts counts the stages of all replicas. With S stages, site r * S + s is then
     stage s of replica r. Site 0 sends each replica its share of the batch, and a stage
     exchanges only with the same stage of the other replicas. This machine holds all
     messages of an exchange at once. At the end, it fetches the stages of all replicas
-    that may differ, and keeps their mean. A robust mean is refused.
+    that may differ, and keeps their mean. A robust mean is refused. Under a `quorum`,
+    the others train on without a replica that has lost a site. The first site of each
+    then needs data, and the first whole replica supplies the model.
 
     With train.archive, each site keeps its own part of those checkpoints for good.
     `diamondc status` lists them here too, but only the sites have the files, so here

@@ -79,7 +79,7 @@ class LeavingLink:
         self._stop = partial(handler, number, None)
         when = "after this round, so that no site has to repeat private steps"
         if self._is_stage:
-            when = "once all stages have saved the step under way"
+            when = "once the other stages have saved, or can train on without it"
             self._end_hold()
             # The signal may have come in the middle of another `send`.
             threading.Thread(target=self._ask_to_leave, daemon=True).start()

@@ -121,3 +121,26 @@ def test_a_new_machine_gets_its_stage_from_the_other_team(rule, tmp_path, monkey
         assert any(common in name for name in old)
         for name in (x for x in old if common in x or x.endswith("/count")):
             np.testing.assert_array_equal(new[name], old[name], name)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "include full_link",
+        "consistency = local(every = 4, fragments = 2, delay = 1); compression = int8",
+        "consistency = local(every = 2); centralization = gossip",
+    ],
+    ids=["queued", "streaming", "gossip"],
+)
+def test_three_teams_become_two_and_then_one(rule, tmp_path, monkeypatch):
+    study = open_teams(tmp_path, monkeypatch, rule, 3, steps=20, model="tied = true")
+    study.sites[3].at[4], study.sites[0].at[14] = kill, kill
+    for site in (0, 3):
+        study.start(lambda site=site: join_once(study, site))
+    futures = study.start_sites(sites=(1, 2, 4, 5))
+    result = study.serve(num_hosts=6)
+    assert all(x.result(PATIENCE).metrics == result.metrics for x in futures)
+    run = read_served_run(study)
+    teams = [x["replicas"] for x in run.select("met")]
+    assert (len(teams), teams[5], teams[-1]) == (20, [0, 2], [2])
+    assert result.metrics["loss"] < 0.9 * run.losses[1]

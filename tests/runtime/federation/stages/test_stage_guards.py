@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary import (
     CrossEntropy,
     Policy,
     Private,
+    Quorum,
     Replicas,
 )
 from diamond.runtime.actors.protocol import Ready, Saved
@@ -301,6 +302,36 @@ def test_skipped_batches_neither_go_back_nor_change_within_a_round(messages):
     study.skips_batches = True
     receive_at_last_stage(messages[:-1], study=study)
     with pytest.raises(PolicyError, match="other examples"):
+        receive_at_last_stage(messages, study=study)
+
+
+CATCH_UP = Instruction(step=2, catches_up=True)
+JOIN = Instruction(group=(0, 1, 2), step=3, shard_ids=(11,))
+JOINED = [Train(CATCH_UP), Done([]), Train(JOIN)]
+FEWER, AGAIN = Regroup(Instruction(1, (1, 2))), replace(UPDATE, attempt=1)
+ALL_GATHERED = Results([np.zeros((3, 3), np.float32)])
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [Train(replace(CATCH_UP, step=1))],
+        [Train(replace(CATCH_UP, evaluates=True))],
+        [*JOINED, Train(CATCH_UP)],
+        [*JOINED[:2], Train(replace(JOIN, step=1, shard_ids=(5,)))],
+        [*JOINED[:2], Train(replace(JOIN, saves=True))],
+        [*JOINED[:2], Train(replace(JOIN, group=(0, 1)))],
+        [*JOINED, FEWER],
+        [*JOINED, UPDATE, Regroup(Instruction(1, (2,)))],
+        [*JOINED, UPDATE, FEWER, AGAIN, Results(VALUES)],
+        # Only the second call of the step is repeated.
+        [*JOINED, UPDATE, ALL_GATHERED, UPDATE, FEWER, AGAIN, ALL_GATHERED, AGAIN],
+    ],
+)
+def test_under_a_quorum_a_site_refuses_the_last_of_these_messages(messages):
+    study = make_study(3, every=2, quorum=Quorum(2))
+    receive_at_last_stage(messages[:-1], study=study)
+    with pytest.raises(ValueError if messages[-1] is AGAIN else PolicyError):
         receive_at_last_stage(messages, study=study)
 
 
