@@ -31,7 +31,7 @@ def open_teams(folder, monkeypatch, rule="", replicas=2, **settings):
         folder,
         mesh=f"site = {replicas}; stage = 2",
         batch=4 * replicas,
-        more=f"replicas over site {{ redundancy = quorum(members = 1); {rule} }}",
+        more=f"replicas over site {{ {rule}\n redundancy = quorum(members = 1) }}",
         **settings,
     )
     study = Consortium(folder, text, monkeypatch, 2 * replicas)
