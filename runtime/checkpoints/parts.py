@@ -9,7 +9,6 @@ same way, one process can write a checkpoint whose arrays reach it one after ano
 
 import hashlib
 import json
-import secrets
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import astuple, replace
 from pathlib import Path
@@ -131,26 +130,32 @@ class StreamedStore(CheckpointStore):
         directory: The checkpoint directory.
         frozen_names: The arrays that are the same in all states, and are stored once.
         iter_frozen: Yields those, each under the result of `to_stored_name`.
+        origin: A text that is the same only for the same frozen values.
 
     Attributes:
         values: Yields each other name with its array, in any order. The caller sets it
             before each save.
+        kept_steps: The steps that are exempt from rotation.
     """
 
     values: Iterable[tuple[str, Any]]
+    kept_steps: Collection[int] = ()
 
     def __init__(
         self,
         directory: Path,
         frozen_names: Collection[str],
         iter_frozen: Callable[[], Iterable[tuple[str, Any]]],
+        origin: str,
     ) -> None:
         super().__init__(directory)
         self._iter_frozen = iter_frozen
-        # A digest is known only once the values have passed. A random name also keeps a
-        # step from referring to other weights than its own.
-        name = f"frozen-{secrets.token_hex(8)}"
+        # A digest of the values would be known only once they have been written.
+        name = f"frozen-{hashlib.sha256(origin.encode()).hexdigest()[:16]}"
         self._reference = frozen.Reference(name, tuple(sorted(frozen_names)))
+
+    def _is_archived(self, step: int) -> bool:
+        return step in self.kept_steps or super()._is_archived(step)
 
     def _split_frozen(self, arrays: Arrays) -> tuple[frozen.Reference, Arrays]:
         names = self._reference.leaves

@@ -21,6 +21,7 @@ from diamond.runtime.checkpoints import copies, identity
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.checkpoints.store import AllCorruptError
 from diamond.runtime.data.dataset import CONTENTS_KEY
+from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.cuts import is_recut, recut_meta
 from diamond.runtime.federation.growth import check_changes, resize_meta
 from diamond.runtime.federation.study import Study
@@ -31,7 +32,7 @@ from diamond.runtime.storage.run_layout import (
     STAGE,
     RunDirectory,
 )
-from diamond.runtime.system.notes import NoteFn
+from diamond.runtime.system.notes import NoteFn, as_warning
 from diamond.runtime.training.saving.restore import ProgramPlace, ReplicaPlace, restore
 from diamond.runtime.training.saving.run_store import WAY_OUT, RunStore, open_store
 from diamond.runtime.training.saving.start import Start, recall_start
@@ -121,10 +122,16 @@ class SiteStore:
         # holds on to one more.
         train = self._scheme.train
         count = MAX_TO_KEEP + 1 + (train.keep is not None)
-        count += STAGE in store.meta  # A stage also keeps the one that is being copied.
         if isinstance(train.steps, int):
             count = min(count, train.steps)
         self.checkpoints.check_free_space(self._program.abstract_state, count)
+        if STAGE in store.meta:
+            try:
+                self.checkpoints.check_free_space(
+                    self._program.abstract_state, count + 1
+                )
+            except SetupError as error:
+                store.warn(as_warning(f"a slow copy keeps one more, but {error}"))
         self._outdated_steps = store.saved_steps if changes else set()
         return Start(step, saved, store.meta, changes, store.run.path)
 

@@ -37,6 +37,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
 )
 from diamond.runtime.storage.sites import (
+    has_final_model,
     lacks_model,
     list_archived_at_sites,
     read_presence,
@@ -200,8 +201,12 @@ def read_status(run_dir: Path) -> RunStatus:
     # that step has a checkpoint. A sweep deletes the checkpoints of most trials, so for
     # those, the sweep's journal of results says whether they finished.
     verdict = None if saved_steps else _read_verdict(run_dir)
-    copy = _find_copy(run, saved_steps)
-    is_saved = (step in saved_steps and copy is None) or verdict == "finished"
+    # A coordinator's model may be that of an early step, or may be a copy.
+    has_model = bool(saved_steps) and has_final_model(run_dir)
+    copy = None if has_model else _find_copy(run, saved_steps)
+    is_saved = (
+        has_model or (step in saved_steps and copy is None) or verdict == "finished"
+    )
     if find_converged_step(records) == step:
         total_steps = step
     group = read_group(run_dir) if owner else None

@@ -67,6 +67,12 @@ def lacks_model(run_dir: Path) -> bool:
     return bool(record.get("result")) and not record.get("has_model")
 
 
+def has_final_model(run_dir: Path) -> bool:
+    """Returns whether a served run has ended, and its model has arrived."""
+    record = peek_at_record(run_dir)
+    return bool(record.get("result") and record.get("has_model"))
+
+
 def explain_no_checkpoint(run_dir: Path) -> str:
     """Returns the end of an error that says when a coordinator gets a model, or ""."""
     if lacks_model(run_dir):

@@ -5,10 +5,11 @@ Face model, the *base*, are left out of a checkpoint (`hub/pretrained/omitted.py
 coordinator makes any others as the sites did, and stores them once for all steps.
 """
 
+import json
+import math
 import shutil
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -34,14 +35,13 @@ class ModelWriter:
 
     Args:
         study: The planned run.
-        directory: Where to save, if not among the checkpoints of the study's run.
 
     Attributes:
         store: The checkpoints.
         frozen_bytes: The size of the frozen parameters that have to be stored.
     """
 
-    def __init__(self, study: StageStudy, directory: Path | None = None) -> None:
+    def __init__(self, study: StageStudy) -> None:
         self._study = study
         self._run = study.job.store.run
         scheme = study.session.scheme
@@ -55,8 +55,11 @@ class ModelWriter:
                 (self._base if is_base else self._made)[name] = layout
         stored = {to_stored_name(name): x for name, x in self._made.items()}
         self.frozen_bytes = count_bytes([*stored.values()])
-        directory = directory or self._run.checkpoints
-        self.store = StreamedStore(directory, self._made, self._iter_made)
+        # Within a run, the settings and the shapes determine the frozen values.
+        origin = json.dumps([study.job.store.meta["fields"], stored], sort_keys=True)
+        self.store = StreamedStore(
+            self._run.checkpoints, self._made, self._iter_made, origin
+        )
 
     def save(
         self,
@@ -92,12 +95,15 @@ class ModelWriter:
         self.store.values = arrays
         self.store.save(step, shapes, meta)
 
+    def count_free_bytes(self) -> float:
+        """Returns the room on the disk, which is infinite if that is not tracked."""
+        disk = shutil.disk_usage(self._run.path)
+        return disk.free if disk.total else math.inf
+
     def _can_include_base(self, layouts: NamedLayouts) -> bool:
         session = self._study.session
         needed = count_bytes([*layouts.values(), *self._base.values()])
-        disk = shutil.disk_usage(self._run.path)
-        # File systems that do not track their capacity report none.
-        fits = needed < disk.free or not disk.total
+        fits = needed < self.count_free_bytes()
         return fits and not Shards(session.scheme, session.root).list_absent()
 
     def _describe_base(self) -> Omitted:

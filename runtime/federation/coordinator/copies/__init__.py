@@ -3,5 +3,5 @@
 Start reading at `keeper.py`, which decides what to collect and whom to supply.
 `journeys.py` moves one parcel from or to a site, and `shelf.py` stores the copies as
 ordinary checkpoints. `recut.py` lets a run go on from one with another cut, and
-`last_parcels.py` collects the final model.
+`last_parcels.py` collects the final model. `draft.py` keeps an unfinished copy.
 """

@@ -12,13 +12,13 @@ from diamond.runtime.actors.messages import Array, Layouts
 from diamond.runtime.federation import parcel_protocol as wire
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.coordinator.stage_checkpoints import Entry
 from diamond.runtime.federation.expectations import is_saved
 from diamond.runtime.federation.stages import parcels
 from diamond.runtime.federation.stages.study import NamedLayouts
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-Entry = list[Any]  # This is the `[step, history]` of a checkpoint.
 # The pieces in flight to a site allow 160 Mbit/s at a round trip of 100 ms. Larger ones
 # would hold up a stop on a thin link.
 _PIECE_BYTES = 2**19

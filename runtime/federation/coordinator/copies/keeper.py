@@ -18,16 +18,21 @@ from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.console.progress import format_duration
 from diamond.runtime.failures import Failure, RunError, format_reason, wrap_os_errors
 from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.coordinator.copies.draft import Draft
 from diamond.runtime.federation.coordinator.copies.journeys import (
     Download,
-    Entry,
     Source,
     Upload,
 )
 from diamond.runtime.federation.coordinator.copies.shelf import Shelf
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
-from diamond.runtime.federation.model_store import HISTORY
+from diamond.runtime.federation.coordinator.stage_checkpoints import (
+    Entry,
+    list_whole_teams,
+)
+from diamond.runtime.federation.cuts import read_cut
+from diamond.runtime.federation.network.spool import SPARE_BYTES
 from diamond.runtime.federation.stages.parcels import ParcelFile
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
@@ -52,16 +57,17 @@ class CopyKeeper:
         self._relayed: list[Upload] = []  # These are stages for which sites wait.
         self._downloads: dict[int, Download] = {}  # by connection
         self._jobs: list[Future[None]] = []
-        self._last_collected: Entry = []
+        self._draft = Draft(reception.run_dir, read_cut(study.meta))
+        self._last_collected = self._draft.entry
+        self._paused_at = self._record.saved[-1:]
         # A source that has failed is not asked for the same entry again.
         self._failed = set[tuple[int, int, str]]()
         self._unwilling = set[int]()  # These connections may send no copies.
         self._warnings = set[str]()
         self._has_inputs = False
         self._noted_at = -math.inf
-        # A copy must not replace the model of a run that had ended at its step.
-        steps = self._shelf.store.list_metadata(HISTORY)
-        self._model_steps = {step for step, history in steps if not history}
+        if problem := self._shelf.explain_lack_of_room(self._shelf.handover_bytes):
+            self._warn(f"make room for the final model before the end: {problem}")
         self._check_room()
 
     def list_entries(self) -> list[Entry]:
@@ -113,22 +119,32 @@ class CopyKeeper:
             self._shelf.pack(entry, stage, source)
         source.has_failed |= not source.is_whole
 
-    def _find_holders(self, entry: Entry) -> dict[int, Guest]:
-        """Returns the connections that can be asked for an entry, by their sites."""
+    def _find_present(self) -> dict[int, Guest]:
+        """Returns the connections that can be asked for a parcel, by their sites."""
         return {
             guest.site: guest
             for guest in self._reception.list_ready()
-            if entry in (guest.saved or ())
-            and not self._reception.hub.get_absence(guest.connection)
+            if not self._reception.hub.get_absence(guest.connection)
             and guest.connection not in self._unwilling
+        }
+
+    def _find_holders(self, entry: Entry) -> dict[int, Guest]:
+        return {
+            site: guest
+            for site, guest in self._find_present().items()
+            if entry in (guest.saved or ())
             and (guest.connection, *entry) not in self._failed
         }
 
     def _ask(self, guest: Guest, entry: Entry, purpose: str) -> Upload:
         replica, stage = divmod(guest.site, self._study.num_stages)
-        source = Source(ParcelFile(self._reception.run_dir), replica)
+        is_copy = purpose != wire.STAGE
+        file = (
+            self._draft.open(stage) if is_copy else ParcelFile(self._reception.run_dir)
+        )
+        source = Source(file, replica)
         upload = Upload(self._reception, guest, entry, source)
-        needs_inputs = purpose != wire.STAGE and not self._has_inputs
+        needs_inputs = is_copy and not self._has_inputs
         has_inputs = needs_inputs and guest.site in self._study.readers
         upload.ask(self._shelf.stages[stage], purpose, has_inputs)
         return upload
@@ -149,13 +165,12 @@ class CopyKeeper:
                 self._warn(f"a stage cannot be stored here: {format_reason(error)}")
         return True
 
-    def tick(self) -> None:
+    def tick(self, purpose: str = wire.COPY) -> None:
         """Advances the present copy, or begins the next one."""
         self._advance()
         if not (self._collected or self._jobs or self._downloads):
-            for entry in self._list_wanted():
-                if self._collect(entry, wire.COPY):
-                    break
+            with wrap_os_errors(f"{self._reception.run_dir} cannot be used", RunError):
+                self._collect(purpose)
 
     def _advance(self) -> None:
         """Lets the sites send on, and stores a copy that is whole."""
@@ -175,6 +190,9 @@ class CopyKeeper:
             self._jobs.remove(job)
             job.result()
         for upload in (x for x in (*self._collected, *self._relayed) if x.has_failed):
+            # A copy that is merely cut off goes on once its team is back.
+            if upload.source.has_failed and upload in self._collected:
+                self._draft.clear()
             upload.source.has_failed = True
             self._failed.add((upload.guest.connection, *upload.entry))
             if upload.lacks_consent:
@@ -196,48 +214,70 @@ class CopyKeeper:
             self._relayed.remove(upload)
             upload.cancel()
 
-    def _list_wanted(self) -> list[Entry]:
-        """Returns the checkpoints to copy: any older one that is best, and the last."""
-        saved, copied = self._record.saved, self._shelf.entries
+    def _list_wanted(self, purpose: str) -> list[Entry]:
+        """Returns the checkpoints to copy: the last, and any that may be the best."""
+        saved = self._record.saved
         wanted = saved[-1:] + saved[:-MAX_TO_KEEP]
+        if purpose == wire.LAST_COPY and self._study.session.scheme.train.keep:
+            wanted = saved[::-1]
         # On a slow link there is always a newer one, so the two take turns.
-        if copied and copied[-1] == self._last_collected:
+        elif self._shelf.entries[-1:] == [self._last_collected]:
             wanted.reverse()
-        # A copy names the present settings, so it cannot be from before a change. The
-        # last step needs none, since the model is handed over then.
-        changed_at = max((step for step, _ in self._record.former), default=0)
-        return [
-            entry
-            for entry in wanted
-            if changed_at < entry[0] < self._study.num_steps
-            and entry not in copied
-            and entry[0] not in self._model_steps
-            and (_SHELF, *entry) not in self._failed
-        ]
+        return [*filter(self._is_worth_copying, wanted)]
 
-    def _collect(self, entry: Entry, purpose: str) -> bool:
-        """Asks the first team that has an entry for it. Returns whether it has."""
-        holders, size = self._find_holders(entry), self._study.num_stages
-        teams = (range(x, x + size) for x in self._study.list_replicas(0))
-        if (team := next((x for x in teams if holders.keys() >= {*x}), None)) is None:
-            return False
-        if not self._check_room():
-            self._failed.add((_SHELF, *entry))
-            return False
-        with wrap_os_errors(f"{self._reception.run_dir} cannot be used", RunError):
-            self._collected = [self._ask(holders[x], entry, purpose) for x in team]
-        if purpose == wire.COPY and not (self._last_collected or self._shelf.entries):
+    def _is_worth_copying(self, entry: Entry) -> bool:
+        # A copy names the present settings, so it cannot be from before a change. Nor
+        # may it take the place of a final model.
+        changed_at = max((step for step, _ in self._record.former), default=0)
+        return (
+            changed_at < entry[0] < self._study.num_steps
+            and entry not in self._shelf.entries
+            and entry[0] not in self._shelf.model_steps
+            and (_SHELF, *entry) not in self._failed
+        )
+
+    def _collect(self, purpose: str) -> None:
+        """Goes on with an unfinished copy, or asks the first team for a new one."""
+        draft, size = self._draft, self._study.num_stages
+        if draft.entry and self._is_worth_copying(draft.entry):
+            # Its sites have pinned the checkpoint, even if they no longer list it.
+            if draft.replica in list_whole_teams(present := self._find_present(), size):
+                self._ask_team(present, purpose)
+                return
+            if self._record.saved[-1:] == self._paused_at:
+                return  # Its team is waited for until the others have saved without it.
+        for entry in self._list_wanted(purpose):
+            if teams := list_whole_teams(holders := self._find_holders(entry), size):
+                draft.clear()
+                if self._check_room():
+                    draft.begin(entry, teams[0])
+                    self._ask_team(holders, purpose)
+                    return
+                self._failed.add((_SHELF, *entry))
+
+    def _ask_team(self, guests: dict[int, Guest], purpose: str) -> None:
+        entry, size = self._draft.entry, self._study.num_stages
+        team = (guests[self._draft.replica * size + stage] for stage in range(size))
+        self._collected = [self._ask(guest, entry, purpose) for guest in team]
+        title = f"copying step {entry[0]:,} from the sites"
+        if purpose == wire.LAST_COPY:
             self._note(
-                f"copying step {entry[0]:,} in the background "
-                f"({format_bytes(self._shelf.num_bytes)}); until it is here, only the "
-                "sites have what is trained"
+                f"{title}, which another cut would need; Ctrl-C again skips that"
+            )
+            self._gauge = Gauge(title, self._shelf.num_bytes, self._note)
+            self._gauge.skip(sum(x.request.start for x in self._collected))
+        elif not (self._last_collected or self._shelf.entries):
+            self._note(
+                f"{title} in the background ({format_bytes(self._shelf.num_bytes)}); "
+                "until it is here, only they have what is trained"
             )
         self._last_collected = entry
         self._begun_at = time.monotonic()
-        return True
 
     def _check_room(self) -> bool:
-        if problem := self._shelf.explain_lack_of_room():
+        # A copy needs room beside its parcels.
+        needed = 2 * self._shelf.num_bytes + SPARE_BYTES
+        if problem := self._shelf.explain_lack_of_room(needed):
             self._warn(f"no new copy is kept until there is room: {problem}")
         return not problem
 
@@ -252,6 +292,8 @@ class CopyKeeper:
             self._failed.add((_SHELF, *entry))
             self._warn(f"the copy of step {entry[0]:,} failed: {format_reason(error)}")
             return
+        finally:
+            self._draft.clear()
         self._has_inputs |= uploads[0].inputs is not None
         now = time.monotonic()
         if now >= self._noted_at + NOTE_SECONDS and entry in self._shelf.entries[-1:]:
@@ -280,13 +322,15 @@ class CopyKeeper:
         self._jobs.append(run_in_background(work_in_turn))
 
     def _cancel_copy(self) -> None:
+        self._paused_at = self._record.saved[-1:]
         while self._collected:
             self._collected.pop().cancel()
 
     def discard_after(self, step: int) -> None:
         """Deletes the copies that are void, since training starts from `step`."""
-        if self._collected and self._collected[0].entry[0] > step:
+        if self._draft.entry[:1] > [step]:
             self._cancel_copy()
+            self._draft.clear()
         # A copy that is just being written is void too, and is deleted right after.
         known = filter(None, [*self._shelf.entries, self._last_collected])
         if void := {(_SHELF, *entry) for entry in known if entry[0] > step}:
@@ -294,24 +338,20 @@ class CopyKeeper:
             self._start_job(partial(self._shelf.discard_after, step))
 
     def complete(self, should_stop: Callable[[], bool]) -> None:
-        """Copies the last checkpoint at full speed, once training has stopped."""
-        reception = self._reception
+        """Ends the present copy at full speed, and then those that a recut needs."""
         self.close()
-        wanted = [x for x in self._list_wanted() if x in self._record.saved[-1:]]
-        if should_stop() or not (wanted and self._collect(wanted[0], wire.LAST_COPY)):
-            return
-        title = f"copying step {wanted[0][0]:,} from the sites"
-        self._note(f"{title}, which another cut would need; Ctrl-C again skips that")
-        gauge = Gauge(title, self._shelf.num_bytes, self._note)
-        while self._collected and not should_stop():
-            guest, message = reception.receive(POLL_SECONDS) or (None, None)
+        while not should_stop():
+            self.tick(wire.LAST_COPY)
+            is_away = {x.guest.site for x in self._collected} - {*self._find_present()}
+            if is_away or not (self._collected or self._jobs):
+                break
+            guest, message = self._reception.receive(POLL_SECONDS) or (None, None)
             if guest and isinstance(message, Message) and self.receive(guest, message):
-                gauge.add(message.num_bytes)
-            self._advance()
-            if any(
-                reception.hub.get_absence(x.guest.connection) for x in self._collected
-            ):
-                self._cancel_copy()
+                self._gauge.add(message.num_bytes)
+        self.close()
+        if lacking := self._list_wanted(wire.LAST_COPY):
+            step = lacking[0][0]
+            self._note(f"step {step:,} is not copied; the copying goes on with the run")
 
     def close(self) -> None:
         """Gives up all journeys, and waits for the work on the disk."""

@@ -14,14 +14,16 @@ from diamond.runtime.actors.rounds.witnesses import take_means
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.coordinator.copies.draft import Draft
 from diamond.runtime.federation.coordinator.copies.journeys import Source, Upload
-from diamond.runtime.federation.coordinator.copies.shelf import Shelf
+from diamond.runtime.federation.coordinator.copies.shelf import MODEL_HISTORY, Shelf
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.stages import parcels
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.notes import as_warning
 
 
 def hand_over_stages(study: StageStudy, handover: Handover, run: RunDirectory) -> None:
@@ -44,21 +46,33 @@ class _Collection:
         self._step = handover.step
         self._entry = [self._step, self._reception.record.find_history(self._step)]
         self._uploads: dict[int, Upload] = {}
-        is_loose = len(study.list_suppliers(0)) > 1
-        self._takes_mean = is_loose and not study.quorum
-        size = sum(parcels.count_parcel_bytes(x.model) for x in self._shelf.stages)
-        size *= study.num_replicas if self._takes_mean else 1
+        size = self._shelf.num_suppliers * self._shelf.model_bytes
         self._gauge = Gauge("collecting the model", size, self._reception.note)
 
     def run(self) -> None:
         """Returns once the model is saved."""
-        while True:
-            if not (sites := self._choose_sites()):
-                if self._shelf.verify(self._entry):  # The copy has the model too.
-                    break
+        shelf, reception = self._shelf, self._reception
+        Draft(reception.run_dir, cut=[]).clear()  # No further copy is needed.
+        arrived = sum(x.stat().st_size for x in reception.spool.folder.glob("model-*"))
+        if problem := shelf.explain_lack_of_room(shelf.handover_bytes - arrived):
+            raise RunError(f"{problem} for the model: make room, and serve again")
+        num_teams = 0
+        while not num_teams:
+            if sites := self._choose_sites():
+                if self._advance(sites) and self._save(sites):
+                    num_teams = len(sites) // self._study.num_stages
+            elif shelf.has_model(self._entry):
+                num_teams = shelf.num_suppliers
+            elif shelf.verify(self._entry):  # The copy has the model too.
+                num_teams = 1
+            else:
                 self._give_up()
-            elif self._advance(sites) and self._save(sites):
-                break
+        if num_teams < shelf.num_suppliers:
+            warning = (
+                f"only {num_teams} of {shelf.num_suppliers} replicas could supply the "
+                "model, whereas the metrics are those of the mean of all"
+            )
+            reception.note(as_warning(warning))
         # A later checkpoint would hide this one.
         self._shelf.store.discard_after(self._step)
 
@@ -74,7 +88,7 @@ class _Collection:
         failed = {site for site, upload in uploads.items() if upload.has_failed}
         teams = [range(x, x + study.num_stages) for x in study.list_replicas(0)]
         teams = [team for team in teams if failed.isdisjoint(team)]
-        if teams and not self._takes_mean:
+        if teams and self._shelf.num_suppliers == 1:
             here = {*uploads, *(guest.site for guest in self._reception.list_ready())}
             teams = [next(filter(here.issuperset, teams), teams[0])]
         return [site for team in teams for site in team]
@@ -129,11 +143,10 @@ class _Collection:
                 for pairs in zip(*replicas, strict=True):
                     yield pairs[0][0], take_means([[x] for _, x in pairs])[0]
 
+        meta = shelf.meta | {MODEL_HISTORY: self._entry[1]}
         shelf.store.best_step = self._step
         try:
-            shelf.writer.save(
-                self._step, layouts, iter_arrays(), shelf.meta, is_final=True
-            )
+            shelf.writer.save(self._step, layouts, iter_arrays(), meta, is_final=True)
         except parcels.DamagedParcelError as error:
             [upload] = (x for x in uploads if x.has_failed)
             upload.source.file.truncate(0)

@@ -32,15 +32,24 @@ def plan_recut(
     problem = "other stages or sites have to start from the coordinator's copy"
     if entry is None:
         raise SetupError(f"{problem}, and it has none: {_WAY_OUT}")
-    step = entry[0]
+    step, copied = entry[0], shelf.store.all_steps()
+    earlier = [x for x in record.saved if x[0] < step]
+    losses = []
     if step < last:
-        lost = f"{format_count(last - step, 'step')} after step {step:,}"
+        losses.append(f"the {format_count(last - step, 'step')} after step {step:,}")
+    if study.session.scheme.train.keep:
+        lacking = (x for x, _ in earlier if x not in copied)
+        losses += [f"step {x:,} (which may be the best)" for x in lacking]
+    advice = f"{_WAY_OUT}; or" if losses else "branch from them first, and then"
+    if record.archived:
+        steps = ", ".join(str(x) for x, _ in record.archived)
+        losses.append(f"the steps that the sites have archived ({steps})")
+    if lost := " and ".join(losses):
         if not may_change:
             raise SetupError(
-                f"{problem}, which lacks the {lost}: {_WAY_OUT}; or pass --change to "
-                "train them again"
+                f"{problem}, which lacks {lost}: {advice} pass --change to do without"
             )
-        note(as_warning(f"the copy lacks the {lost}, so the run goes back"))
+        note(as_warning(f"the copy lacks {lost}, so the run does without"))
     note(f"the model is cut anew, and all sites start from the copy of step {step:,}")
-    record.saved = [*(x for x in record.saved if x[0] < step), entry]
+    record.saved = [*(x for x in earlier if x[0] in copied), entry]
     record.archived = []  # No branch could start from the former stages.

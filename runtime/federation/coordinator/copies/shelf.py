@@ -6,7 +6,6 @@ model, it records a history, so that training can go on from it.
 """
 
 import contextlib
-import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -15,11 +14,12 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.checkpoints import CorruptCheckpointError, manifest
 from diamond.runtime.checkpoints.reshard import get_state_prefix
-from diamond.runtime.federation.coordinator.copies.journeys import Entry, Source, Upload
+from diamond.runtime.failures import RunError
+from diamond.runtime.federation.coordinator.copies.journeys import Source, Upload
+from diamond.runtime.federation.coordinator.stage_checkpoints import Entry
 from diamond.runtime.federation.cuts import read_cut
 from diamond.runtime.federation.disclosure import list_sent_norms
 from diamond.runtime.federation.model_store import HISTORY
-from diamond.runtime.federation.network.spool import SPARE_BYTES
 from diamond.runtime.federation.stages import parcels
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL
 from diamond.runtime.federation.stages.model_writer import ModelWriter
@@ -29,6 +29,7 @@ from diamond.runtime.training.saving.restore import EXCHANGE_PREFIXES, format_st
 
 # These keys of a copy's metadata say who has trained it, and under which cut.
 REPLICA, CUT = "copied_replica", "copied_cut"
+MODEL_HISTORY = "model_history"  # This says of which checkpoint a final model is.
 
 
 class Shelf:
@@ -38,6 +39,9 @@ class Shelf:
         stages: The arrays of each stage.
         meta: The metadata that the copies and the final model have in common.
         entries: The copies that are not known to be damaged, oldest first.
+        model_steps: The steps of final models, which no later checkpoint displaces.
+        model_bytes: The size of one team's parcels of the final model.
+        num_suppliers: The number of teams whose mean is that model.
     """
 
     def __init__(self, study: StageStudy) -> None:
@@ -48,6 +52,10 @@ class Shelf:
         sent = [*IN_GENERAL, *list_sent_norms(study.session.scheme, ()).values()]
         self.meta = study.job.store.meta | {DISCLOSURES: sent}
         self._refresh()
+        self.model_steps = {*self.store.all_steps()} - {x for x, _ in self.entries}
+        self.store.kept_steps = self.model_steps
+        self.model_bytes = sum(parcels.count_parcel_bytes(x.model) for x in self.stages)
+        self.num_suppliers = 1 if study.quorum else len(study.list_suppliers(0))
 
     def _refresh(self) -> None:
         self.entries = [x for x in self.store.list_metadata(HISTORY) if x[1]]
@@ -57,15 +65,17 @@ class Shelf:
         """The size of the parcels of one copy."""
         return sum(parcels.count_parcel_bytes(x.trained) for x in self.stages)
 
-    def explain_lack_of_room(self) -> str | None:
-        """Returns a clause if the disk cannot hold another copy beside its parcels."""
-        needed = 2 * self.num_bytes + SPARE_BYTES
-        needed += 0 if self.entries else self.writer.frozen_bytes
-        disk = shutil.disk_usage(self._run.path)
-        # File systems that do not track their capacity report a size of zero.
-        if disk.free >= needed or not disk.total:
+    @property
+    def handover_bytes(self) -> int:
+        """The size of the final model, with the parcels of which it is made."""
+        return (self.num_suppliers + 1) * self.model_bytes
+
+    def explain_lack_of_room(self, needed: int) -> str | None:
+        """Returns a clause if the disk cannot hold these and any frozen bytes."""
+        needed += 0 if self.store.all_steps() else self.writer.frozen_bytes
+        if (free := self.writer.count_free_bytes()) >= needed:
             return None
-        sizes = f"{format_bytes(needed)} needed, {format_bytes(disk.free)} free"
+        sizes = f"{format_bytes(needed)} needed, {format_bytes(free)} free"
         return f"{self._run.path} has too little space ({sizes})"
 
     def _format_suffix(self, stage: int) -> str:
@@ -126,6 +136,16 @@ class Shelf:
                 self._study.job.store.checkpoints.quarantine(entry[0], str(error))
             self._refresh()
         return entry in self.entries
+
+    def has_model(self, entry: Entry) -> bool:
+        """Returns whether an earlier end of the run has left this model intact."""
+        step, history = entry
+        if step in self.model_steps:
+            with contextlib.suppress(RunError):
+                self.store.verify(step)
+                # Models of older formats do not name their history.
+                return self.store.metadata(step).get(MODEL_HISTORY) in (None, history)
+        return False
 
     def pack(self, entry: Entry, stage: int, source: Source) -> None:
         """Fills `source` with one stage of a copy, unless that is damaged or gone."""

@@ -2,6 +2,7 @@
 
 Each parcel has a thread, which reads from the disk and uses no device. It first *pins*
 the checkpoint with hard links, since training may delete it before it has been sent.
+A copy's pin stays until the next copy, so that it can go on after any restart.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ from diamond.runtime.checkpoints import CheckpointReader, manifest
 from diamond.runtime.checkpoints.copies import share_folder
 from diamond.runtime.failures import Failure, format_reason
 from diamond.runtime.federation import parcel_protocol as wire
+from diamond.runtime.federation.cuts import is_recut
 from diamond.runtime.federation.inputs import encode_inputs
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
@@ -57,7 +59,9 @@ class Courier:
         self._link, self._study, self._stage, self._note = link, study, stage, note
         self._own = study.job.store.checkpoints
         self._pins = study.job.store.run.path / KEYS_FOLDER / "leaving"
-        shutil.rmtree(self._pins, ignore_errors=True)  # A kill may have left some.
+        self._copying = threading.Lock()  # All copies use one pin, and so take turns.
+        for pin in self._pins.glob("[0-9]*"):  # A kill may have left some.
+            shutil.rmtree(pin, ignore_errors=True)
         # Each journey gets the time of each receipt, or None if it is cancelled.
         self._receipts: dict[int, queue.SimpleQueue[float | None]] = {}
         self._threads: list[threading.Thread] = []
@@ -85,14 +89,21 @@ class Courier:
         for thread in self._threads:
             thread.join()
 
+    def clear(self) -> None:
+        """Deletes all pins, once the run has ended."""
+        self.close()
+        shutil.rmtree(self._pins, ignore_errors=True)
+
     def _answer(self, request: wire.AskParcel, is_agreed: bool) -> None:
         """Sends a parcel or Cancel. A failure here does not stop the training."""
         token, step, is_done = request.token, request.step, False
-        pinned = CheckpointReader(self._pins / str(token))
+        is_copy = request.purpose in (wire.COPY, wire.LAST_COPY)
+        pinned = CheckpointReader(self._pins / ("copy" if is_copy else str(token)))
         try:
-            if is_agreed and self._pin(request, pinned):
-                self._send(request, self._announce(request, pinned))
-                is_done = True
+            with self._copying if is_copy else contextlib.nullcontext():
+                if is_agreed and self._pin(request, pinned):
+                    self._send(request, self._announce(request, pinned))
+                    is_done = True
         except _CancelledError:
             is_done = True
         except (Failure, OSError, ValueError) as error:
@@ -100,7 +111,8 @@ class Courier:
                 problem = f"the checkpoint of step {step:,} cannot be sent"
                 self._note(as_warning(f"{problem}: {format_reason(error)}"))
         finally:
-            shutil.rmtree(pinned.directory, ignore_errors=True)
+            if not is_copy:
+                shutil.rmtree(pinned.directory, ignore_errors=True)
             del self._receipts[token]
             # If the audit log has failed, the next step's message reports that.
             with contextlib.suppress(Failure):
@@ -110,7 +122,10 @@ class Courier:
     def _pin(self, request: wire.AskParcel, pinned: CheckpointReader) -> bool:
         """Pins and verifies a step, and returns whether it has the wanted history."""
         folder = pinned.path(request.step)
-        share_folder(self._own.path(request.step), folder)
+        is_pinned = [request.step, request.history] in pinned.list_metadata(HISTORY)
+        if not is_pinned or is_recut(pinned.metadata(request.step), self._study.meta):
+            shutil.rmtree(pinned.directory, ignore_errors=True)
+            share_folder(self._own.path(request.step), folder)
         saved = manifest.read_manifest(folder)
         manifest.check_files(saved, folder)
         return (saved.step, saved.meta.get(HISTORY)) == (request.step, request.history)

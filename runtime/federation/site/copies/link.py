@@ -99,6 +99,8 @@ class CopyLink:
                     self._add(message)
         if isinstance(message, protocol.Finish):
             self._final = get_model_step(message.result), message.history
+        if self._final and isinstance(message, protocol.Bye):
+            self._courier.clear()
         if isinstance(message, Train | protocol.Finish):
             self._is_waiting = False
             self._forget_offer()

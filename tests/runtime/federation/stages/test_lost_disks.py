@@ -16,6 +16,7 @@ from diamond.runtime.federation.coordinator.copies.shelf import Shelf
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.event_log import iter_events
 from diamond.runtime.training.saving.saved_weights import read_weights
 from tests.helpers.islands import fp64 as fp64
@@ -164,3 +165,19 @@ def test_the_best_step_outlives_a_stage_that_trains_nothing(tmp_path, monkeypatc
     group.after_copy(1, 6, kill)
     assert group.train().best_step == read_run(group.run_dir).step == 2
     assert group.list_starts() == [0, 6]
+    status = read_status(group.run_dir)
+    assert (status.state, status.copy) == ("finished", None)
+
+
+@pytest.mark.parametrize("keep", ["", "evaluate = 2; keep = best(better = higher)"])
+def test_a_finished_model_outlives_later_copies(keep, tmp_path, monkeypatch):
+    group = Group(tmp_path, monkeypatch, train=f"{LORA}\n{keep}", steps=2)
+    group.train()
+    group.text = group.text.replace("steps = 2", "steps = 9")
+    group.after_copy(0, 4)
+    group.after_copy(1, 6, kill)
+    group.train_again()
+    assert read_run(group.run_dir).step == (2 if keep else 9)
+    assert read_run(group.run_dir / "checkpoints/step-00000002").step == 2
+    assert len([*group.run_dir.glob("checkpoints/frozen-*")]) == 1
+    assert not [*group.site_dir(0).glob("sites/leaving/*")]

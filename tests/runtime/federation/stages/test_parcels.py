@@ -77,7 +77,7 @@ class Site:
         self.metered = mock.Mock(send=self.sent.put)
         self.store = mock.Mock(checkpoints=CheckpointStore(folder), list_histories=list)
         self.store.run.path = folder
-        study = mock.Mock(num_stages=2, job=SimpleNamespace(store=self.store))
+        study = mock.Mock(num_stages=2, meta={}, job=SimpleNamespace(store=self.store))
         self.link = link.CopyLink(self.metered, study, 1, self.store, may_copy, print)
         self.link.send(SiteReady([], "", [], []))
         self.sent.get()
@@ -144,14 +144,19 @@ def test_a_site_sends_an_intact_step_even_if_it_is_deleted(
             site.hear(wire.Receipt(7))
     logged = [x.args[1].tobytes() for x in site.metered.log_block.call_args_list]
     assert content == CONTENT[5:].tobytes() == b"".join(logged)
-    assert not [*tmp_path.glob("sites/leaving/*")]
+    site = Site(tmp_path, monkeypatch)  # The copy goes on after a restart.
+    with site.link.serving():
+        site.hear(wire.AskParcel(8, *ENTRY, wire.LAST_COPY, False, 99))
+        assert site.sent.get(timeout=PATIENCE) == wire.Parcel(8, [], 0)
 
 
 class Hub:
     """A `CopyKeeper` of two teams, of which only the second has the checkpoint."""
 
     def __init__(self, folder, monkeypatch, problem=None):
-        self.shelf = mock.Mock(stages=[STAGE] * 2, entries=[], num_bytes=1)
+        self.shelf = mock.Mock(
+            stages=[STAGE] * 2, entries=[], num_bytes=1, model_steps=()
+        )
         self.shelf.store.list_metadata.return_value = []
         self.shelf.explain_lack_of_room.return_value = problem
         monkeypatch.setattr(keeper, "Shelf", lambda _: self.shelf)
@@ -167,7 +172,7 @@ class Hub:
             note=self.notes.append,
         )
         reception.hub.get_absence.return_value = 0.0
-        study = SimpleNamespace(num_stages=2, num_steps=9, readers=[0])
+        study = SimpleNamespace(num_stages=2, num_steps=9, readers=[0], meta={})
         study.list_replicas = lambda stage: range(stage, 4, 2)
         self.keeper = keeper.CopyKeeper(study, reception)
         self.keeper.tick()
@@ -216,15 +221,29 @@ def test_a_waiting_site_goes_before_the_copy(tmp_path, monkeypatch):
 
 def test_a_full_disk_costs_only_the_copies(tmp_path, monkeypatch):
     hub = Hub(tmp_path, monkeypatch, problem="too little space")
-    assert not any(hub.sent) and ["too little" in x for x in hub.notes] == [True]
+    assert not any(hub.sent)
+    assert ["final model" in x for x in hub.notes] == [True, False]
+
+
+@pytest.mark.parametrize(("start", "num_kept"), [(2, 9), (1, 0)])
+def test_a_copy_goes_on_after_a_restart(start, num_kept, tmp_path, monkeypatch):
+    hub = Hub(tmp_path, monkeypatch)
+    hub.upload(3, hub.sent[3][0].token, CONTENT[:9])
+    hub.guests[2].dropped_for = "was stopped"
+    hub.keeper.tick()
+    hub.keeper.discard_after(start)
+    hub.keeper.close()
+    assert Hub(tmp_path, monkeypatch).sent[3][0].start == num_kept
 
 
 def test_another_cut_discards_no_step_unasked(monkeypatch):
     shelf = mock.Mock(entries=[ENTRY, [4, "a"]], verify=ENTRY.__eq__)
     monkeypatch.setattr(recut, "Shelf", lambda _: shelf)
     old, new = ({"fields": {"blocks of the stages": x}} for x in ("1, 2", "2, 1"))
-    study, record = SimpleNamespace(meta=new), Record(meta=old, saved=[[5, "a"]])
-    with pytest.raises(SetupError, match="lacks the 3 steps after step 2"):
+    shelf.store.all_steps.return_value = [2]
+    study = mock.Mock(meta=new)
+    record = Record(meta=old, saved=[[1, "a"], [5, "a"]], archived=[[3, "a"]])
+    with pytest.raises(SetupError, match=r"3 steps after step 2.*step 1.*archived .3"):
         recut.plan_recut(study, record, False, print)
     recut.plan_recut(study, record, True, print)
     assert record.saved == [ENTRY]

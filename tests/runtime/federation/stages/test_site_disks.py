@@ -51,3 +51,12 @@ def test_a_site_sets_its_only_checkpoint_aside_if_it_is_damaged(open_site):
     assert site.recover().step is None and site.list_histories() == []
     assert path.with_suffix(".damaged").is_dir()
     assert "joins without a checkpoint" in notes[-1]
+
+
+def test_a_stage_is_only_warned_of_the_room_for_a_copy(open_site, monkeypatch):
+    disk = SimpleNamespace(f_bavail=300, f_frsize=1, f_blocks=1)
+    monkeypatch.setattr("os.statvfs", lambda path: disk)
+    site = open_site((notes := []).append)
+    site._store.meta["stage"] = 1
+    site.recover()
+    assert "4 checkpoints" in notes[0]
