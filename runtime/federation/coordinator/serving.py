@@ -249,7 +249,7 @@ class StageServing(Serving[StageStudy]):
 
     def adopt(self, record: Record, run_dir: Path) -> None:
         """Gives the record another number of stages, but refuses whole replicas."""
-        described = record.gathered.get(SUMMARY, ())
+        described = record.gathered.get(SUMMARY, [])
         if None not in described:
             raise _refuse_other_roles(run_dir)
         count = len((described[0] or {}).get("files", ()))
