@@ -12,6 +12,7 @@ Start reading at `serve_sites` in `serve.py`, which takes a run through these st
    they save by the clock. `stage_checkpoints.py` chooses where a pipeline starts.
 3. `handover.py` fetches from the sites what `final_model.py` needs, and lets them go.
 
+`port.py` keeps the port of a run that is served again.
 If the run's record is lost, `rebuild.py` first recovers it from the sites.
 `copies/` keeps a copy of a pipeline's stages, and collects its final model.
 `serving.py` chooses once between what replicas and stages need, such as

@@ -31,6 +31,7 @@ from diamond.runtime.federation import branches, model_transfer, protocol
 from diamond.runtime.federation.base_copies import BaseCopy, offer_base
 from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.port import recall_port
 from diamond.runtime.federation.coordinator.rebuild import rebuild_record
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.roster import Roster
@@ -44,9 +45,8 @@ from diamond.runtime.federation.inputs import read_tokenizer
 from diamond.runtime.federation.memo import MemoSource
 from diamond.runtime.federation.network.addresses import (
     parse_address,
-    resolve_listen_address,
 )
-from diamond.runtime.federation.network.authority import Authority, NotServedError
+from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.record import CHANGE, Record, read_record
 from diamond.runtime.federation.results import (
@@ -58,7 +58,6 @@ from diamond.runtime.federation.study import BaseStudy
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
-from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
@@ -127,7 +126,7 @@ def serve_sites(
         RunError: If training has ended, and no site has supplied the model.
     """
     if options.rebuilds:
-        listen = _recall_port(options.listen, options.run_dir, progress)
+        listen = recall_port(options.listen, options.run_dir, progress)
         held = options.run and contextlib.nullcontext(options.run)
         with held or open_run(options.run_dir, scheme.name) as run:
             limits = options.timeout, options.min_sites, options.may_change
@@ -178,7 +177,7 @@ def _serve(
         base = offer_base(
             scheme, options.root, run.path, resumed, progress.note, may_lack=may_lack
         )
-        listen = _recall_port(options.listen, run.path, progress)
+        listen = recall_port(options.listen, run.path, progress)
         authority = Authority.create(
             run.path, name=scheme.name, num_sites=num_sites, address=listen
         )
@@ -251,30 +250,6 @@ def _serve(
             raise explain_missing_model(record.result, signals)
         reception.spool.clear()
     return study, decode_result(record.result, run)
-
-
-def _recall_port(listen: str, run_dir: Path, progress: Progress) -> str:
-    """Returns `listen` with the run's earlier port in place of 0, if that is free.
-
-    The sites' invitations have that port, so they would never reach another one.
-    """
-    address = parse_address(listen)
-    try:
-        earlier = address._replace(port=address.port or Authority.open(run_dir).port)
-    except NotServedError:
-        return listen
-    if earlier != address:
-        try:
-            resolve_listen_address(earlier)
-        except SetupError:
-            message = (
-                f"this run had port {earlier.port}, which is not free now, and the "
-                "sites invited so far still dial it: free it and serve with "
-                f"`--listen {earlier}`, or invite them again"
-            )
-            progress.note(as_warning(message))
-            return listen
-    return str(earlier)
 
 
 def _open_record(
