@@ -30,7 +30,7 @@ from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.hub.pretrained.pins import write_pin
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.storage.sites import label_sites, write_presence
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.metrics import CONVERGED, MetricsLog
@@ -77,6 +77,7 @@ def rebuild_record(
         run.path, name=scheme.name, num_sites=num_sites, address=listen
     )
     run.write_info(scheme.name, num_members=num_sites)
+    write_presence(run.path, is_waiting=True)
     answers = Answers(num_sites, min_sites, partial(label_sites, run.path), may_change)
     owed: dict[int, Expectations] = defaultdict(partial(Expectations, EXPECT_HELLO))
 

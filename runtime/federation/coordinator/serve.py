@@ -383,6 +383,8 @@ def _train(
             should_stop=should_stop,
             max_restarts=sys.maxsize,
         )
+        if transport.leaver is not None:
+            transport.prepare_pause(lambda: bool(signals))
         if signals and journal.saved_step < journal.num_steps:
             raise _make_interruption(record, signals[0])
         if transport.leaver is not None and journal.saved_step < journal.num_steps:

@@ -47,6 +47,8 @@ from diamond.runtime.system.notes import as_warning
 SPARE_MESSAGES = 32
 # After an outage of the coordinator's own link, all sites have dialed within this time.
 REDIAL_SECONDS = 2 * MAX_RETRY_SECONDS
+# A site that is stopped stays this long for a copy, which suffices for adapters.
+PAUSE_COPY_SECONDS = 90.0
 
 
 @dataclass(kw_only=True)
@@ -98,6 +100,11 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             raise
         finally:
             self.copies.close()
+
+    def prepare_pause(self, is_hurried: Callable[[], bool]) -> None:
+        """Brings the copy up to date if that is quick, as the site may never return."""
+        deadline = self.now() + PAUSE_COPY_SECONDS
+        self.copies.complete(lambda: is_hurried() or self.now() > deadline)
 
     def _choose_start(
         self, sites: dict[int, _Stage] | None = None

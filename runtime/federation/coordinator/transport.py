@@ -107,6 +107,9 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
         """Ends any work in the background along with the block that trains."""
         yield
 
+    def prepare_pause(self, is_hurried: Callable[[], bool]) -> None:
+        """Gets what is still needed of the `leaver`, once all sites have saved."""
+
     def now(self) -> float:
         """Returns the monotonic time in seconds."""
         return time.monotonic()

@@ -242,7 +242,7 @@ class Authority:
                         return site, entry.certificate.encode()
                     problem = (
                         "has been used already, and works only with the run directory "
-                        "that has the site's key"
+                        "that has the site's key, so try your earlier --out first"
                     )
                 usable = entry.used if entry.use == "returned" else entry.invited
                 if usable == digest and 0 < entry.expires < time.time():

@@ -85,5 +85,7 @@ class ProgressLink:
                 self._window.restart()
             self._step = step
         elif isinstance(message, Rollback):
-            self._progress.note("the run goes back to its latest checkpoint")
+            self._progress.note(
+                "training is interrupted here, and goes on from a checkpoint"
+            )
         return message

@@ -21,7 +21,7 @@ from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.inputs import check_tokenizer
 from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
-from diamond.runtime.federation.protocol import Offer, check_plugins
+from diamond.runtime.federation.protocol import DeclinedError, Offer, check_plugins
 from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier, covers_offer
@@ -126,7 +126,7 @@ class SiteState:
         # coordinator put anything else in its place, even while the site has no study.
         self._first_offer = self._first_offer or offer
         if not covers_offer(self._first_offer, offer):
-            raise SetupError(
+            raise DeclinedError(
                 "the coordinator now serves another scheme or pretrained model; join "
                 "again to see it"
             )

@@ -21,9 +21,9 @@ from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.growth import check_changes
-from diamond.runtime.federation.protocol import Offer
+from diamond.runtime.federation.protocol import DeclinedError, Offer
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.site import consent, join
+from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.state import JoinOptions, SiteState
 from diamond.runtime.federation.summaries import summarize
@@ -192,7 +192,8 @@ def test_sites_begin_to_skip_spikes_as_the_mesh_does(tmp_path, monkeypatch):
 
 def make_offer(optimizer):
     text = emit_scheme(load_stored(f"train {{ optimizer = {optimizer}; clip = 1.0 }}"))
-    return Offer(text, "run", format=3, tokenizer="digest", plugins={})
+    base = {"weights": {"embed": "digest"}}
+    return Offer(text, "run", base=base, format=3, tokenizer="digest", plugins={})
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
@@ -201,7 +202,7 @@ def make_offer(optimizer):
     [
         {"text": make_offer("adam(lr = 0.5)").text},
         {"hosts": 4},
-        {"base": {"weights": "other"}},
+        {"base": {"weights": {"embed": "other"}}},
         {"tokenizer": None},
         {"format": 2},
     ],
@@ -215,10 +216,10 @@ def test_a_site_that_prepares_again_keeps_to_its_first_offer(
     identity = SimpleNamespace(site=0, address="127.0.0.1:1")
     with contextlib.ExitStack() as stack:
         state = SiteState(identity, RunDirectory(tmp_path), options, None, stack)
-        check = join._Site(state, None)._check_offer
+        check = partial(state.take_offer, study=None)
         for offer in first, lower, first, replace(lower, restarts=restarts):
             check(offer)
-        with pytest.raises(SetupError, match="join again"):
+        with pytest.raises(DeclinedError, match="join again"):
             check(replace(lower, restarts=restarts, **change))
 
 

@@ -1,6 +1,7 @@
 """A served pipeline goes on from the coordinator's copy, also with other stages."""
 
 import contextlib
+import math
 import shutil
 import signal
 from functools import partial
@@ -11,10 +12,12 @@ import pytest
 
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import RunInterruptedError, SetupError
-from diamond.runtime.federation.coordinator import serve
+from diamond.runtime.federation.coordinator import serve, stage_transport
 from diamond.runtime.federation.coordinator.copies.shelf import Shelf
 from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.protocol import Leave, SiteDone
 from diamond.runtime.federation.site.audit import summarize_audit
+from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.event_log import iter_events
@@ -134,6 +137,20 @@ def test_a_stopped_run_goes_on_with_a_third_stage(tmp_path, monkeypatch):
     assert [x.result(PATIENCE).steps for x in futures] == [9] * 3
     assert group.list_starts() == [0, step] and step >= 3
     group.assert_equal_to_launch(text, BOUND)
+
+
+def test_a_site_that_leaves_has_its_last_step_copied_first(tmp_path, monkeypatch):
+    def send_and_leave(link, message):
+        if isinstance(message, SiteDone) and message.loss and leaves:
+            send(link, leaves.pop())
+        send(link, message)
+
+    group, send, leaves = Group(tmp_path, monkeypatch), LeavingLink.send, [Leave()]
+    monkeypatch.setattr(LeavingLink, "send", send_and_leave)
+    monkeypatch.setattr(stage_transport, "PAUSE_COPY_SECONDS", math.inf)
+    group.train()
+    (_, step), notes = group.list_starts(), "".join(group.coordinator.notes)
+    assert f"has copy {step}." in notes.partition("site 1 was stopped")[0]
 
 
 def test_a_pipeline_gains_a_replica_and_an_average(tmp_path, monkeypatch):
