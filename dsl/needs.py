@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary import (
     NoCompression,
     ParameterServer,
     Pipeline,
+    Quorum,
     Replicas,
     Scheme,
     Synchronous,
@@ -78,7 +79,7 @@ class Need(Enum):
     INTERLEAVED = "`schedule = interleaved`"
     CLIPPED_CORRECTION = "`clip` beside a drift `correction`"
     SPIKED_CORRECTION = "`skip_spikes` beside a drift `correction`"
-    REDUNDANCY = "a `quorum` or other `redundancy`"
+    QUORUM = "a `quorum`"
     ROBUST = "a robust mean"
     PARTITION = "a `partition` other than by `files`, or of a table or an inner axis"
     MOVING_METRICS = "`keep` or `stop` beside a `quorum` and `partition = files`"
@@ -94,7 +95,7 @@ class Need(Enum):
 # These needs are met if a host has a whole pipeline, but not if it has one stage. Exit
 # codes depend on this set, and users' scripts on those, so no existing row may join it.
 WHOLE_PIPELINE_NEEDS = frozenset(
-    {Need.OFFLOAD, Need.INTERLEAVED, Need.CLIPPED_CORRECTION, Need.REDUNDANCY}
+    {Need.OFFLOAD, Need.INTERLEAVED, Need.CLIPPED_CORRECTION}
 )
 
 
@@ -122,7 +123,7 @@ class Option(Enum):
     BUCKET = "`--out` in a bucket"
     RAY_BUCKET = "`--ray` and `--out` in a bucket"
     ELASTIC = "`--hosts MIN:MAX`"
-    MIN_SITES = "`--min-sites` below the number of sites"
+    MIN_SITES = "`--min-sites` below the number of sites, without a `quorum`"
     PROCESSES = "`--num-processes` above 1"
     MASKED_PROCESSES = "`masked = true` in several processes of a mesh"
     SCRIPT = "a Python script"
@@ -175,7 +176,7 @@ def list_needs(scheme: Scheme) -> list[Need]:
         Need.INTERLEAVED: any(x.chunks > 1 for x in pipelines),
         Need.CLIPPED_CORRECTION: bool(scheme.train.clip) and has_correction,
         Need.SPIKED_CORRECTION: bool(scheme.train.skip_spikes) and has_correction,
-        Need.REDUNDANCY: any(block.redundancy for block in scheme.replicas),
+        Need.QUORUM: any(isinstance(block.redundancy, Quorum) for block in outer),
         Need.ROBUST: members.count_witnesses(scheme) > 1,
         Need.PARTITION: roles.get_partition(scheme) is not None and not has_files,
         Need.MOVING_METRICS: has_files

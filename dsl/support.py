@@ -151,7 +151,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
     },
     Need.CLIPPED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
     Need.SPIKED_CORRECTION: {"server": ABSENT, "stages served_stages": _EARLY_NORM},
-    Need.REDUNDANCY: {
+    Need.QUORUM: {
         "stages": Cell(
             "not yet",
             "all replicas write each checkpoint",
@@ -273,6 +273,7 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         "reference serve served_stages": ABSENT,
     },
     Option.MIN_SITES: {
+        "served_stages": Cell("never", "a pipeline needs all its stages", "omit it"),
         "mesh reference actors server stages": ABSENT,
     },
     Option.PROCESSES: {

@@ -134,7 +134,7 @@ COMMON = {
         SITES % "consistency = local(every = 2, correction = proximal)",
         train="skip_spikes = 6",
     ),
-    Need.REDUNDANCY: write_scheme(
+    Need.QUORUM: write_scheme(
         SITES % "consistency = local(every = 2); redundancy = quorum(members = 1)"
     ),
     Need.ROBUST: write_scheme(
@@ -217,7 +217,7 @@ COMMANDS = {
     "sweep": ("sweep a.diamond --no-prune", 1),
 }
 # Sites that are stages refuse these needs with the exit code 2 instead.
-SETUP_ERRORS = "OFFLOAD", "INTERLEAVED", "CLIPPED_CORRECTION", "REDUNDANCY"
+SETUP_ERRORS = "OFFLOAD", "INTERLEAVED", "CLIPPED_CORRECTION"
 # What has been weighed against every runner. Whoever adds a name gives it a `Need`,
 # unless every runner trains it as it is.
 WEIGHED = {
@@ -474,9 +474,9 @@ def count_refusals(source, is_engine):
 def test_no_refusal_by_an_engine_is_written_outside_the_table():
     root = Path(__file__).parents[1]
     engines = "runtime/actors/", "runtime/federation/", "runtime/cli/"
-    excess = {}
+    excess, table = {}, {root / "dsl/support.py", root / "dsl/needs.py"}
     for folder in ("dsl", "compiler", "runtime"):
-        for path in set((root / folder).rglob("*.py")) - {root / "dsl/support.py"}:
+        for path in set((root / folder).rglob("*.py")) - table:
             name = path.relative_to(root).as_posix()
             count = count_refusals(path.read_text(), name.startswith(engines))
             if count > OTHER_REFUSALS.get(name, 0):

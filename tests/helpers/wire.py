@@ -73,6 +73,7 @@ TO_SITE = (
     '{"kind": "file", "token": "77"}',
     '{"kind": "gathered", "values": [1, 2], "has_changed": false, "warnings": []}',
     f'{{"kind": "train", {_INSTRUCTION}, "history": "a"}}',
+    f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "memo": {{}}}}',
     f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "keys": [["02"], ["03"]]}}',
     f'{{"kind": "regroup", {_INSTRUCTION}, "history": "a"}}',
     '{"kind": "piece"}',

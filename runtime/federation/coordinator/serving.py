@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any, Generic
 
 from diamond.compiler.program.program import Program
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
@@ -234,9 +236,11 @@ class StageServing(Serving[StageStudy]):
         size, quorum = self.hosted.axis.size, self.hosted.quorum
         least = size * quorum.members if quorum else self.num_sites
         if (wanted or least) < least:
+            if not quorum:
+                check_option_support([Option.MIN_SITES], "served_stages", SetupError)
             raise SetupError(
-                f"--min-sites {wanted}, but a pipeline needs all its stages, and only "
-                f"a `quorum` lets replicas be missing: pass {least}, or omit it"
+                f"--min-sites {wanted}, but the replicas of the `quorum` have {least} "
+                "sites: pass at least that, or omit it"
             )
         num_replicas = -(-(wanted or least) // size)
         for count in reversed(range(num_replicas, self.hosted.num_replicas)):

@@ -1,4 +1,4 @@
-"""Sites save by the clock if their scheme sets no interval for checkpoints."""
+"""Sites save by the clock whatever interval their scheme sets for checkpoints."""
 
 from diamond.dsl.vocabulary import Scheme, Train
 from diamond.runtime.federation.coordinator.checkpoint_timer import CheckpointTimer
@@ -13,6 +13,7 @@ def test_all_sites_get_one_answer_for_a_step_and_a_long_pause_delays_the_next():
     assert [timer.is_due(4, now=499), timer.is_due(5, now=501)] == [False, True]
 
 
-def test_a_scheme_with_an_interval_gets_no_further_checkpoints():
+def test_a_scheme_with_an_interval_also_saves_a_minute_after_each_checkpoint():
     timer = CheckpointTimer(Scheme("study", train=Train(checkpoint=100)), now=0)
-    assert not timer.is_due(1, now=1000)
+    assert timer.is_due(100, now=50, is_named=True)
+    assert [timer.is_due(101, now=109), timer.is_due(102, now=111)] == [False, True]
