@@ -67,7 +67,7 @@ def tune(base, tmp_path, monkeypatch):
         tensors[f"{adapter}.b"] = np.ones((1, 16), np.float32)
         run = TrainedRun(tmp_path / "run", scheme, 1, tensors, has_user_loss=False)
         for module in (export, sample):
-            monkeypatch.setattr(module, "read_run", lambda _: run)
+            monkeypatch.setattr(module, "read_run", lambda _, **options: run)
         return run.directory
 
     return tune
