@@ -31,6 +31,17 @@ def encode_inputs(study: BaseStudy) -> bytes:
     return json.dumps(_select_inputs(study)).encode()
 
 
+def complete_inputs(
+    study: BaseStudy, sent: dict[str, Any], tokenizer: str | None
+) -> dict[str, Any]:
+    """Returns the inputs that a site has sent, with those that the coordinator has."""
+    inputs = dict(sent)
+    # A site sends its tokenizer only if it differs from the coordinator's.
+    if tokenizer:
+        inputs.setdefault("tokenizer", tokenizer)
+    return {**inputs, **study.session.inputs}
+
+
 def _select_inputs(study: BaseStudy) -> dict[str, Any]:
     """Returns the inputs that all sites have in common and the coordinator lacks."""
     session = study.session

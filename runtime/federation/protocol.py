@@ -453,6 +453,12 @@ def read_version() -> str:
     return metadata.version("diamondc")
 
 
+def check_site_version(version: Any) -> None:
+    """Raises `ValueError`, with a reason to drop the site, if its version differs."""
+    if version != (own := read_version()):
+        raise ValueError(f"has another version of Diamond: install {own}")
+
+
 def digest_plugins(plugin_files: Sequence[str]) -> dict[str, str]:
     """Returns the SHA-256 of each plugin by file name."""
     # A checkout on Windows changes the line ends, but not the code, so line ends are

@@ -19,6 +19,7 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.expectations import Expected
+from diamond.runtime.federation.inputs import complete_inputs
 from diamond.runtime.federation.parcel_protocol import ParcelMessage
 from diamond.runtime.federation.results import get_model_step, make_finish
 from diamond.runtime.federation.study import BaseStudy
@@ -163,11 +164,7 @@ class Handover:
     def read_inputs(self) -> dict[str, Any]:
         """Returns how to prepare the model's inputs, as most of its senders have it."""
         inputs: dict[str, Any] = parse_json(statistics.mode(self._inputs))
-        # A site sends its tokenizer only if it differs from the coordinator's, so the
-        # coordinator fills in its own copy otherwise.
-        if self.reception.tokenizer:
-            inputs.setdefault("tokenizer", self.reception.tokenizer)
-        return {**inputs, **self._study.session.inputs}
+        return complete_inputs(self._study, inputs, self.reception.tokenizer)
 
     def _keep_inputs(self, guest: Guest, model: Message) -> bool:
         """Keeps the JSON that ends an upload, or drops its site and returns False."""

@@ -125,8 +125,7 @@ def _hear(
         return None
     match to_typed(content, protocol.FROM_SITE):
         case protocol.Hello(version):
-            if version != (own := protocol.read_version()):
-                raise ValueError(f"has another version of Diamond: install {own}")
+            protocol.check_site_version(version)
             owed[connection].expect([_EXPECT_REMAINS])
             hub.send(connection, protocol.Recall())
         case protocol.Fail(cause):

@@ -269,8 +269,7 @@ class Reception:
             case protocol.Fail(cause):
                 raise ValueError(f"{protocol.FAILURES[cause][1]}; {SEE_ITS_OUTPUT}")
             case protocol.Hello(version):
-                if version != (own := protocol.read_version()):
-                    raise ValueError(f"has another version of Diamond: install {own}")
+                protocol.check_site_version(version)
                 self._greet(guest)
             case protocol.Fetch(name, start, token):
                 if not token:

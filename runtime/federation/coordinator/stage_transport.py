@@ -292,12 +292,15 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         self._watch_absences()
         self._watch_hangs()
 
+    def _can_take_over(self) -> bool:
+        """Returns whether enough present teams could get the latest checkpoint."""
+        present = self._list_present()
+        return self._are_enough(present) and not self._choose_start(present)[1]
+
     def _watch_absences(self) -> None:
         """Drops the silent sites that are not worth waiting for."""
-        present, now = self._list_present(), self.now()
-        # A team that waits could take over too, if it can get the latest checkpoint.
-        can_take_over = self._are_enough(present) and not self._choose_start(present)[1]
-        if not (self.is_training or can_take_over):
+        now = self.now()
+        if not (self.is_training or self._can_take_over()):
             self._short_at = now
         grace = self._study.quorum.grace if self._study.quorum else math.inf
         can_go_on = now - self._short_at > max(grace, REDIAL_SECONDS)

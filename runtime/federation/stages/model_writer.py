@@ -45,7 +45,7 @@ class ModelWriter:
         self._study = study
         self._run = study.job.store.run
         scheme = study.session.scheme
-        in_base = Shards(scheme, study.session.root).by_parameter
+        in_base = study.shards.by_parameter
         self._base: NamedLayouts = {}
         self._made: NamedLayouts = {}
         for stage in range(study.num_stages):

@@ -8,7 +8,6 @@ data. Under `partition = files`, each of those sites reads other files.
 from typing import Any, NamedTuple
 
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.dsl.vocabulary.queries.members import find_outer_replicas
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
@@ -35,7 +34,7 @@ class OwnData(NamedTuple):
 def list_readers(hosted: HostedPipeline) -> range:
     """Returns the sites that have data, in the order of their replicas."""
     scheme = hosted.join_stages()
-    has_own = has_private_files(scheme) or find_outer_replicas(scheme).redundancy
+    has_own = has_private_files(scheme) or hosted.quorum
     return range(0, hosted.num_hosts if has_own else 1, hosted.axis.size)
 
 

@@ -205,13 +205,14 @@ class StageStudy(BaseStudy):
         """Returns the sites that hold a stage."""
         return range(stage, self.num_sites, self.num_stages)
 
-    def list_suppliers(self, stage: int) -> range:
-        """Returns the sites whose mean is a stage's share of the final model.
+    def count_suppliers(self) -> int:
+        """Returns the number of replicas whose mean is the final model.
 
-        The first suffices if the scheme keeps all replicas equal.
+        One suffices if the scheme keeps them equal. Under a quorum, the model is that
+        of one replica, as the metrics are.
         """
-        sites = self.list_replicas(stage)
-        return sites if self.session.plan.axes[0].is_loose else sites[:1]
+        takes_mean = self.session.plan.axes[0].is_loose and not self.quorum
+        return self.num_replicas if takes_mean else 1
 
     def list_unread(self, site: int) -> set[str]:
         """Returns the dotted names of the parameters that only other stages hold."""

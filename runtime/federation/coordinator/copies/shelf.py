@@ -19,6 +19,7 @@ from diamond.runtime.federation.coordinator.copies.journeys import Source, Uploa
 from diamond.runtime.federation.coordinator.stage_checkpoints import Entry
 from diamond.runtime.federation.cuts import read_cut
 from diamond.runtime.federation.disclosure import list_sent_norms
+from diamond.runtime.federation.inputs import complete_inputs
 from diamond.runtime.federation.model_store import HISTORY
 from diamond.runtime.federation.stages import parcels
 from diamond.runtime.federation.stages.disclosure import IN_GENERAL
@@ -55,7 +56,7 @@ class Shelf:
         self.model_steps = {*self.store.all_steps()} - {x for x, _ in self.entries}
         self.store.kept_steps = self.model_steps
         self.model_bytes = sum(parcels.count_parcel_bytes(x.model) for x in self.stages)
-        self.num_suppliers = 1 if study.quorum else len(study.list_suppliers(0))
+        self.num_suppliers = study.count_suppliers()
 
     def _refresh(self) -> None:
         self.entries = [x for x in self.store.list_metadata(HISTORY) if x[1]]
@@ -119,9 +120,7 @@ class Shelf:
         """Saves how to prepare the model's inputs, if a site has just sent that."""
         session = self._study.session
         if inputs is not None:
-            # A site sends its tokenizer only if it differs from the coordinator's.
-            own = {"tokenizer": tokenizer} if tokenizer else {}
-            all_inputs = {**own, **inputs, **session.inputs}
+            all_inputs = complete_inputs(self._study, inputs, tokenizer)
             self._run.write_inputs(all_inputs, session.model_files)
 
     def verify(self, entry: Entry) -> bool:
