@@ -21,6 +21,7 @@ from diamond.compiler.compat.jaxprs import run_jaxpr as run_jaxpr
 from diamond.compiler.compat.jaxprs import unwrap_jaxpr as unwrap_jaxpr
 from diamond.compiler.compat.kernels import call_cudnn_attention as call_cudnn_attention
 from diamond.compiler.compat.kernels import make_splash_kernel as make_splash_kernel
+from diamond.compiler.compat.kernels import read_cudnn_version as read_cudnn_version
 from diamond.compiler.compat.lowering import (
     HAS_SLOW_ROW_PRODUCTS as HAS_SLOW_ROW_PRODUCTS,
 )

@@ -57,6 +57,12 @@ def make_splash_kernel(
     )
 
 
+def read_cudnn_version() -> int:
+    """Returns the version of cuDNN, as 91801 for 9.18.1, or 0 without JAX's plugin."""
+    versions = get_private("cuda_versions")
+    return int(versions.cudnn_get_version()) if versions else 0
+
+
 def call_cudnn_attention(
     arrays: Sequence[jax.Array],
     segments: Sequence[jax.Array] | None,

@@ -59,6 +59,7 @@ _ROWS = (
     Private("lax.parallel", "_all_gather_lowering", Fallback.XLA_COLLECTIVES),
     Private("lax.parallel", "_reduce_scatter_lowering", Fallback.XLA_COLLECTIVES),
     Private("lax.parallel", "reduce_scatter_p", Fallback.XLA_COLLECTIVES),
+    Private("lib", "cuda_versions", Fallback.UNFUSED_ATTENTION),
     Private(_CUDNN, "AttentionLayout", Fallback.UNFUSED_ATTENTION),
     Private(_CUDNN, "MaskType", Fallback.UNFUSED_ATTENTION),
     Private(_CUDNN, "_dot_product_attention_fwd_p", Fallback.UNFUSED_ATTENTION),

@@ -48,6 +48,8 @@ def describe_attention(choices: Sequence[AttentionChoice]) -> str:
             lines.append(f"  not fused, since {choice.reason}")
     if any(choice.method == "cudnn" for choice in choices):
         lines.append("no figure has cuDNN's workspace, about 2 GiB if rows are packed")
+    if any(each.method == "cudnn" and each.case.has_documents for each in choices):
+        lines.append("packed rows need cuDNN 9.18.1, except on an H100, H200 or B200")
     return "\n  ".join(["attention", *lines]) if lines else ""
 
 

@@ -150,10 +150,11 @@ def causal_attention(
     Neither kernel has been run on its device. A TPU uses Pallas's splash attention, for
     heads of 64, 128 or 256 and up to 65,536 tokens, unless JAX's 64-bit mode or
     `jax_default_matmul_precision` is set. An NVIDIA GPU from Ampere on uses cuDNN, for
-    heads of up to 128 in multiples of 8. From Hopper on, it also takes heads of up to
-    256, and any number of packed documents. Their backward pass needs a workspace of
-    about 2 GiB, which a compilation without the GPU does not count. Ring attention has
-    no kernel, and neither has a model that XLA divides among the devices.
+    heads of up to 128 in multiples of 8, and from cuDNN 9.18.1 on for any number of
+    packed documents. An H100, H200 or B200 takes those with any cuDNN, and is also
+    tried with heads of up to 256. The backward pass of packed documents needs a
+    workspace of about 2 GiB, which a compilation without the GPU does not count. Ring
+    attention has no kernel, and neither has a model that XLA divides among the devices.
 
     A kernel is first tried on the device. If it fails on any host of a mesh, or is more
     than 4 % away from blockwise attention, Diamond warns and no host uses it.

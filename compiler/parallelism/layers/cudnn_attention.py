@@ -48,7 +48,7 @@ def cudnn_attention(
     document_ids: jax.Array | None,
     window: int | None,
 ) -> jax.Array:
-    """Like `blockwise_attention`, on an NVIDIA GPU. Documents need Hopper or later."""
+    """Like `blockwise_attention`, on an NVIDIA GPU."""
     num_tokens = q.shape[1]
     # cuDNN's backward pass refuses odd lengths. Causality hides the padding.
     q, k, v = (pad_to_blocks(x, TILE_TOKENS, 1) for x in (q, k, v))

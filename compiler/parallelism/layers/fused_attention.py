@@ -8,7 +8,8 @@
 
 The choice follows from the kind of device that a program is traced for, whether or not
 this machine has one. A program that is only compiled is therefore the one that would
-run, unless the kernel fails its trial on the real device (`kernel_trial.py`).
+run, unless the real device's cuDNN is too old, or the kernel fails its trial there
+(`kernel_trial.py`).
 
 JAX reuses traces, so this module's functions may not run when a step is traced. Each
 choice therefore leaves a named scope in the trace, from which `list_choices` reads it.
@@ -31,11 +32,9 @@ from diamond.compiler.compat import (
     is_traced_for_cpu,
     iter_equations,
     make_splash_kernel,
+    read_cudnn_version,
 )
-from diamond.compiler.compat.private import (
-    Fallback,
-    needs_fallback,
-)
+from diamond.compiler.compat.private import Fallback, needs_fallback
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.cudnn_attention import (
     MAX_PACKED_VALUES,
@@ -63,6 +62,10 @@ from diamond.dsl.vocabulary.hardware import ACCELERATORS
 MAX_SPLASH_TOKENS = 2**16
 # The major compute capabilities of two generations of NVIDIA's GPUs.
 _AMPERE, _HOPPER = 8, 9
+# Ampere, Ada and the Blackwell of gaming cards share kernels with narrower limits: the
+# backward pass takes heads of up to 128, and packed rows only from cuDNN 9.18.1 on.
+_NARROW_CAPABILITIES = (_AMPERE, 12)
+_MIN_PACKING_CUDNN = 9_18_01
 _SCOPE = re.compile(r"attention_[0-9a-f]{8}")
 
 
@@ -231,14 +234,9 @@ def _find_obstacle(kind: str | None, case: AttentionCase, dtypes: set[str]) -> s
     capability = _find_capability(kind)
     if capability < _AMPERE:
         return "cuDNN's kernel needs an Ampere GPU or a later one"
-    max_head_dim = 256 if capability >= _HOPPER else 128
+    max_head_dim = 128 if capability in _NARROW_CAPABILITIES else 256
     if case.head_dim % 8 or case.head_dim > max_head_dim:
         return f"cuDNN needs heads of at most {max_head_dim}, in multiples of 8"
-    if case.has_documents and capability < _HOPPER:
-        return (
-            "cuDNN keeps packed documents apart only from Hopper (H100) on: set "
-            "`pack = false` for chats, or omit the `separator` of a text"
-        )
     num_values = case.num_examples * case.num_tokens * case.num_heads * case.head_dim
     if case.has_documents and num_values > MAX_PACKED_VALUES:
         return "a device's batch is too large for cuDNN's offsets: raise `accumulate`"
@@ -254,12 +252,25 @@ def _find_capability(kind: str) -> int:
     return next((each.capability for each in known), _HOPPER)
 
 
+def _lacks_packing(device: Any) -> bool:
+    """Returns whether this host's cuDNN is too old for packed rows on its GPU."""
+    is_narrow = _find_capability(device.device_kind) in _NARROW_CAPABILITIES
+    # If the version is unknown, the trial decides.
+    return is_narrow and 0 < read_cudnn_version() < _MIN_PACKING_CUDNN
+
+
 def _find_objection(kernel: str, case: AttentionCase, device: Any) -> str:
     """Returns why this process cannot use a kernel. Only a `device` can try it."""
     if not is_fusion_allowed():
         return f"{ATTENTION_ENV} is `blockwise`"
     if kernel == "cudnn" and needs_fallback(Fallback.UNFUSED_ATTENTION):
         return f"Diamond cannot call cuDNN through jax {jax.__version__}"
+    # The hosts of a mesh may have different versions, so they must agree on this too.
+    if kernel == "cudnn" and case.has_documents and device and _lacks_packing(device):
+        return (
+            "packed rows need cuDNN 9.18.1 on this GPU: upgrade `nvidia-cudnn-cu12` or "
+            "`-cu13`, set `pack = false` for chats, or omit a text's `separator`"
+        )
     # Splash attention has 32-bit indices, and cannot raise the precision of a product.
     for setting in ("jax_enable_x64", "jax_default_matmul_precision"):
         if kernel == "splash" and jax.config.values[setting]:

@@ -154,7 +154,6 @@ def test_a_kernel_is_chosen_only_where_it_applies(choose) -> None:
     assert choose("NVIDIA TITAN V", compute_capability="7.0") == "blockwise"
     for ampere in ({"compute_capability": "8.0"}, {"device_kind": "cpu"}):
         assert choose("NVIDIA A100", **ampere) == "cudnn"
-        assert choose("NVIDIA A100", ids=ids, **ampere) == "blockwise"
         assert choose("NVIDIA A100", dim=256, **ampere) == "blockwise"
     for setting, value in (
         (jax.enable_x64, True),
@@ -162,6 +161,23 @@ def test_a_kernel_is_chosen_only_where_it_applies(choose) -> None:
     ):
         with setting(value):
             assert (choose(TPU), choose(GPU)) == ("blockwise", "cudnn")
+
+
+@pytest.mark.parametrize("capability", ["8.0", "8.6", "8.9", "9.0", "10.0", "12.0"])
+def test_cudnns_limits_follow_the_gpu_and_the_version(choose, monkeypatch, capability):
+    def install(version):
+        versions = SimpleNamespace(cudnn_get_version=lambda: version)
+        monkeypatch.setattr("jax._src.lib.cuda_versions", versions)
+
+    ids = np.zeros((1, 2048), int)
+    on_gpu = partial(choose, "NVIDIA GPU", compute_capability=capability)
+    expected = "cudnn" if capability in ("9.0", "10.0") else "blockwise"
+    install(91801)
+    assert (on_gpu(ids=ids), on_gpu(dim=256)) == ("cudnn", expected)
+    install(91800)
+    assert (on_gpu(), on_gpu(ids=ids)) == ("cudnn", expected)
+    # This machine's cuDNN says nothing about a GPU that is only described.
+    assert choose("NVIDIA A100", ids=ids, device_kind="cpu") == "cudnn"
 
 
 @pytest.mark.parametrize("name", list_names(Fallback.UNFUSED_ATTENTION))

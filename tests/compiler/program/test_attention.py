@@ -74,7 +74,7 @@ def train_one_step(program):
     [
         pytest.param("h100", "", "cudnn", "", id="h100"),
         ("v6e", "", "blockwise", "heads of 64"),
-        ("a100", "", "blockwise", "`pack = false`"),
+        ("a100", "", "cudnn", ""),
         ("h100", "sequence(method = all_to_all)", "cudnn", ""),
         ("h100", "sequence(method = ring)", "ring", "`method = all_to_all`"),
     ],
