@@ -1,0 +1,70 @@
+"""Packs stored weights while they are loaded, a few rows at a time.
+
+NumPy does this, and not a device. Every site of a run, and whoever later exports it
+from another copy of the pretrained model, must get the same codes to the last bit.
+"""
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
+from diamond.runtime.weights.lazy import LazyStack, LazyTensor, release_pages
+
+# Quantizing passes over its values many times, so they should stay in a core's cache.
+_CHUNK_VALUES = 2**17
+
+
+def pack_lazily(tensor: LazyTensor, packing: Packing) -> LazyTensor:
+    """Returns a stored kernel in its packed form, which is computed when it is read.
+
+    The parts of a stack are packed one by one. A tensor whose attribute `format` is the
+    packing's own keeps its codes, which its method `read_codes(rows, step)` must return
+    as `quantize` does.
+    """
+    if not isinstance(tensor, LazyStack):
+        return _PackedTensor(tensor, packing)
+    # The parts lack the stack's dim, and the packing counts its own from the end.
+    is_later = tensor.dim - len(tensor.shape) > packing.dim
+    inner = packing._replace(dim=packing.dim + is_later)
+    return LazyStack([pack_lazily(x, inner) for x in tensor.tensors], tensor.dim)
+
+
+class _PackedTensor:
+    """One stored tensor, which is packed whole each time that a region is read."""
+
+    def __init__(self, tensor: Any, packing: Packing) -> None:
+        self._tensor, self._packing = tensor, packing
+        self.shape = packing.pack_shape(tuple(tensor.shape))
+
+    def __getitem__(self, index: Any) -> Any:
+        packing = self._packing
+        if packing.format in FORMATS:
+            region = packing.from_rows(self._pack_rows(), self.shape)[index]
+        else:
+            region = packing.pack(np.asarray(self._tensor[index]))
+        release_pages(self._tensor)
+        return region
+
+    def _pack_rows(self) -> NDArray[np.uint8]:
+        tensor, packing = self._tensor, self._packing
+        outputs = packing.order_dims(len(self.shape))[: -packing.input_dims]
+        num_rows = math.prod(self.shape[dim] for dim in outputs)
+        if getattr(tensor, "format", None) == packing.format:
+            read_codes = tensor.read_codes
+        else:
+            matrix = packing.to_rows(np.asarray(tensor[()]))
+
+            def read_codes(rows: slice, step: int) -> Any:
+                return quantize(packing.format, matrix[rows], step)
+
+        # A chunk must end where a group of values with one scale does.
+        unit = FORMATS[packing.format].group // packing.block
+        count = unit * -(-_CHUNK_VALUES * num_rows // (unit * math.prod(tensor.shape)))
+        packed = np.empty((num_rows, math.prod(self.shape) // num_rows), np.uint8)
+        for start in range(0, num_rows, count):
+            rows = slice(start, min(start + count, num_rows))
+            packed[rows] = packing.join_blocks(*read_codes(rows, packing.block))
+        return packed
