@@ -42,31 +42,13 @@ GPUS_PER_HOST = 8
 MAX_SLICE = 256  # chips in a pod of v5e or v6e
 # The TPU compiler's complaint if a group's size does not divide that of the slice.
 _PARTIAL_SLICE = "total_device_count % num_participants_per_group"
-# What XLA needs to know of a GPU, for the SXM boards with 80 GB.
-_GPU_FIELDS = {
-    "a100": {
-        "core_count": 108,
-        "fpus_per_core": 64,
-        "clock_rate_ghz": 1.41,
-        "memory_bandwidth": 2_039 * 10**9,
-        "l2_cache_size": 40 * 2**20,
-        "shared_memory_per_core": 164 * 2**10,
-        "shared_memory_per_block_optin": 163 * 2**10,
-    },
-    "h100": {
-        "core_count": 132,
-        "fpus_per_core": 128,
-        "clock_rate_ghz": 1.98,
-        "memory_bandwidth": 3_352 * 10**9,
-        "l2_cache_size": 50 * 2**20,
-        "shared_memory_per_core": 228 * 2**10,
-        "shared_memory_per_block_optin": 227 * 2**10,
-    },
-}
+# A core's shared memory in KiB, its threads and its units for fp32, by the compute
+# capability. All capabilities of the smaller cards (8.6, 8.9 and 12.0) are alike.
+_CORES = {(8, 0): (164, 2048, 64), (9, 0): (228, 2048, 128), (10, 0): (228, 2048, 128)}
+_SMALL_CORE = 100, 1536, 128
 _CUDA_FIELDS = {
     "threads_per_warp": 32,
     "threads_per_block_limit": 1024,
-    "threads_per_core_limit": 2048,
     "shared_memory_per_block": 48 * 2**10,
     "registers_per_block_limit": 2**16,
     "registers_per_core_limit": 2**16,
@@ -112,16 +94,29 @@ def describe_devices(name: str, num_devices: int) -> list[jax.Device]:
 
 
 def _describe_gpus(name: str, num_devices: int) -> list[jax.Device]:
-    fields: dict[str, object] = {**_CUDA_FIELDS, **_GPU_FIELDS[name]}
-    fields["device_memory_size"] = ACCELERATORS[name].memory
-    fields["cuda_compute_capability"] = f"{{ major: {ACCELERATORS[name].capability} }}"
+    device = ACCELERATORS[name]
+    assert device.chip is not None
+    major, minor, num_cores, gigahertz, cache_mib = device.chip
+    shared_kib, num_threads, num_units = _CORES.get((major, minor), _SMALL_CORE)
+    fields = _CUDA_FIELDS | {
+        "cuda_compute_capability": f"{{ major: {major} minor: {minor} }}",
+        "device_memory_size": device.memory,
+        "memory_bandwidth": int(device.bandwidth),
+        "core_count": num_cores,
+        "fpus_per_core": num_units,
+        "threads_per_core_limit": num_threads,
+        "clock_rate_ghz": gigahertz,
+        "l2_cache_size": cache_mib * 2**20,
+        "shared_memory_per_core": shared_kib * 2**10,
+        "shared_memory_per_block_optin": (shared_kib - 1) * 2**10,
+    }
     info = " ".join(f"{key}: {value}" for key, value in fields.items())
     per_host = min(num_devices, GPUS_PER_HOST)
     topology = topologies.get_topology_desc(
         name,
         "cuda",
         target_config=f'gpu_device_info {{ {info} }} platform_name: "CUDA" '
-        f'device_description_str: "{ACCELERATORS[name].device_kind}"',
+        f'device_description_str: "{device.device_kind}"',
         topology=f"1x{math.ceil(num_devices / per_host)}x{per_host}",
     )
     return list(topology.devices)

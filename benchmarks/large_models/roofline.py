@@ -27,15 +27,16 @@ from diamond.compiler.program.certificate.hlo_module import (
 )
 from diamond.compiler.program.estimation.model_flops import count_model_flops
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.hardware import find_peak_flops
+from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from diamond.runtime.targets import compile_for_target
 from diamond.runtime.tasks.task import make_task
 
 NUM_DEVICES = 8
-PEAK_FLOPS = find_peak_flops("NVIDIA H100 80GB HBM3", "bf16")
-# All rates are per second and device.
-PRODUCT_FLOPS, ATTENTION_FLOPS = 0.7 * PEAK_FLOPS, 500e12
-MEMORY_BYTES, LINK_BYTES = 0.85 * 3.35e12, 370e9
+# The shares of a device's peaks that its kernels are assumed to reach. For attention,
+# that is 500 TFLOP/s on an H100.
+PRODUCT_SHARE, ATTENTION_SHARE, MEMORY_SHARE = 0.7, 500 / 989, 0.85
+# What an H100 sends to the others in a second.
+LINK_BYTES = 370e9
 MIN_KERNEL_SECONDS = 3e-6
 # What a device sends in a collective, as a multiple of its operands.
 SENT = {
@@ -101,9 +102,16 @@ def count_trips(instruction: Instruction) -> int:
 
 
 class Schedule:
-    """The computations of a compiled program, each in the order in which it runs."""
+    """The computations of a compiled program, each in the order in which it runs.
 
-    def __init__(self, text: str) -> None:
+    Args:
+        text: The program's optimized HLO.
+        device: The key in `ACCELERATORS` of the GPU whose rates price the kernels.
+    """
+
+    def __init__(self, text: str, device: str = "h100") -> None:
+        self.peak_flops = 1e12 * ACCELERATORS[device].tflops[0]
+        self._bandwidth = MEMORY_SHARE * ACCELERATORS[device].bandwidth
         self._computations: dict[str, Computation] = {}
         for header, body in re.findall(r"^(\S.*)\{\n((?: .*\n)+)\}", text, re.M):
             name = "entry" if header.startswith("ENTRY") else header.split()[0][1:]
@@ -162,14 +170,15 @@ class Schedule:
             reach = window or num_tokens
             num_pairs = num_rows * num_heads * reach * (num_tokens - reach / 2)
             num_products = 5 if "SoftmaxBackward" in kernel.line else 2
-            return 2 * num_products * num_pairs * head_dim / ATTENTION_FLOPS
+            flops = 2 * num_products * num_pairs * head_dim
+            return flops / ATTENTION_SHARE / self.peak_flops
         if kernel.opcode == "fusion":
             body = self._find_body(kernel)
             num_bytes = count_fused_bytes(kernel, body)
         else:
             num_bytes = sum(map(count_bytes, [kernel, *operands]))
         flops = self._count_flops(kernel, scope)
-        return max(flops / PRODUCT_FLOPS, num_bytes / MEMORY_BYTES)
+        return max(flops / PRODUCT_SHARE / self.peak_flops, num_bytes / self._bandwidth)
 
     def _count_flops(self, instruction: Instruction, scope: Computation) -> int:
         if instruction.opcode == "fusion":
@@ -227,17 +236,18 @@ def measure_case(name: str) -> dict[str, object]:
     program = compile_for_target(scheme, task, shapes)
     [due] = list_step_variants(program.plan)
     text = program.executables.compile_step(due).as_text()
-    seconds = Schedule(text).estimate_seconds()
+    schedule = Schedule(text, scheme.device)
+    seconds = schedule.estimate_seconds()
     is_trained = [tensor.needs_gradient for tensor in program.plan.tensors]
     flops = count_model_flops(task.loss, task.abstract_params(), shapes, is_trained)
     figures = {
         "case": name,
         "seconds": round(seconds, 3),
-        "share_of_peak": round(flops / NUM_DEVICES / seconds / PEAK_FLOPS, 3),
+        "share_of_peak": round(flops / NUM_DEVICES / seconds / schedule.peak_flops, 3),
         "gib": round(program.executables.count_compiled_bytes(due) / 2**30, 1),
     }
     if scheme.model.experts:
-        executed = Schedule(text).count_expert_flops()
+        executed = schedule.count_expert_flops()
         figures["expert_work"] = round(executed / count_needed_expert_flops(scheme), 3)
     return figures
 

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.transports import Transport
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hardware import ACCELERATORS, find_peak_flops
+from diamond.dsl.vocabulary.hardware import ACCELERATORS, PRODUCT_TYPES
 
 Engine = Literal["mesh", "actors"]
 
@@ -36,13 +36,6 @@ BUS_BANDWIDTH = 100e9
 PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8
 # An accelerator is assumed to pass over the values ten times for `int8` with feedback.
 CODING_BYTES = 40
-# For each accelerator, its name in `PEAK_TFLOPS`, and its memory's bytes a second.
-_DATA_SHEETS = {
-    "a100": ("A100-SXM4-80GB", 2_039e9),
-    "h100": ("NVIDIA H100 80GB HBM3", 3_350e9),
-    "v5e": ("TPU v5e", 819e9),
-    "v6e": ("TPU v6e", 1_640e9),
-}
 # A TPU makes an exact fp32 product of six in bf16. That of fp64 is a guess.
 _TPU_PASSES = {"bf16": 1, "fp32": 6, "fp64": 60}
 
@@ -112,12 +105,10 @@ def look_up_machine(name: str, precision: str) -> Machine:
         >>> round(look_up_machine("h100", "bf16").product_flops / 1e12)
         643
     """
-    kind, peak_bandwidth = _DATA_SHEETS[name]
     accelerator = ACCELERATORS[name]
     is_tpu = accelerator.platform == "tpu"
-    peak = find_peak_flops(kind, "bf16" if is_tpu else precision)
-    assert peak is not None
-    bandwidth = MEMORY_EFFICIENCY * peak_bandwidth
+    peak = 1e12 * accelerator.tflops[0 if is_tpu else PRODUCT_TYPES.index(precision)]
+    bandwidth = MEMORY_EFFICIENCY * accelerator.bandwidth
     return Machine(
         name,
         accelerator.memory,

@@ -9,10 +9,7 @@ from diamond.compiler.cost.compute import (
 )
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.plan import ON_HOST, Plan
-
-# Bytes a second in each direction, if no other device shares the link. The GPUs have 16
-# lanes of PCIe 4 and 5, of which four fifths are assumed. The TPUs' are a guess.
-_HOST_LINKS = {"a100": 25e9, "h100": 50e9, "v5e": 12.5e9, "v6e": 25e9}
+from diamond.dsl.vocabulary.hardware import ACCELERATORS
 
 
 class Transfers(NamedTuple):
@@ -50,8 +47,9 @@ def count_transfers(plan: Plan) -> dict[str, Transfers]:
 
 def find_host_bandwidth(machine: Machine) -> float:
     """Returns the bytes a second of a copy, which a CPU reads and writes itself."""
-    default = machine.bandwidth / 2 if machine.platform == "cpu" else 25e9
-    return _HOST_LINKS.get(machine.name, default)
+    if machine.name in ACCELERATORS:
+        return ACCELERATORS[machine.name].host_bandwidth
+    return machine.bandwidth / 2 if machine.platform == "cpu" else 25e9
 
 
 def estimate_waits(plan: Plan, machine: Machine) -> dict[str, float]:

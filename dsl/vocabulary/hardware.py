@@ -14,55 +14,112 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
 
 
+class Chip(NamedTuple):
+    """What XLA's compiler must know of an NVIDIA GPU.
+
+    Attributes:
+        major: The first number of its compute capability.
+        minor: The second one.
+        num_cores: Its streaming multiprocessors.
+        gigahertz: Their boosted clock.
+        cache_mib: The size of its L2 cache.
+    """
+
+    major: int
+    minor: int
+    num_cores: int
+    gigahertz: float
+    cache_mib: int
+
+
 class Accelerator(NamedTuple):
     """A kind of device, with figures from its maker's data sheet.
 
     Attributes:
-        platform: `"gpu"` or `"tpu"`, as JAX calls it.
         kind: A part of the name that JAX reports for it.
-        memory: Bytes that the driver offers, which is less than the device has. A run
-            takes only a share of those of a GPU.
-        capability: The major compute capability of an NVIDIA GPU, or else 0.
+        gib: The memory that the driver offers, which is less than the device has. A run
+            takes only a share of that of a GPU.
+        bandwidth: Bytes a second to and from that memory.
+        host_bandwidth: Bytes a second in each direction between host and device. Four
+            fifths of a GPU's 16 lanes of PCIe are assumed. That of a TPU is a guess.
+        tflops: The peaks of dense products in the `PRODUCT_TYPES`, as far as they are
+            known. NVIDIA advertises twice as much "with sparsity", and for a GeForce
+            twice as much again with sums in 16 bits, which training cannot use.
+        chip: The details of a GPU, or None for a TPU.
     """
 
-    platform: str
     kind: str
-    memory: int
-    capability: int = 0
+    gib: float
+    bandwidth: float
+    host_bandwidth: float
+    tflops: tuple[float, ...]
+    chip: Chip | None = None
+
+    @property
+    def memory(self) -> int:
+        """The bytes that the driver offers."""
+        return int(self.gib * 2**30)
+
+    @property
+    def platform(self) -> str:
+        """`"gpu"` or `"tpu"`, as JAX calls it."""
+        return "gpu" if self.chip else "tpu"
+
+    @property
+    def capability(self) -> int:
+        """The major compute capability of a GPU, or else 0."""
+        return self.chip.major if self.chip else 0
 
     @property
     def device_kind(self) -> str:
         """The name that JAX reports for such a device if it is only described."""
-        return f"NVIDIA {self.kind}" if self.platform == "gpu" else self.kind
+        return f"NVIDIA {self.kind}" if self.chip else self.kind
 
 
+PRODUCT_TYPES = ("bf16", "tf32", "fp32", "fp64")
+_HOPPER = (989, 494.5, 67, 67), Chip(9, 0, 132, 1.98, 50)
+# The GPUs for data centers are the SXM boards, where there is a choice.
 ACCELERATORS = {
-    "a100": Accelerator("gpu", "A100", 79 * 2**30, capability=8),
-    "h100": Accelerator("gpu", "H100", 79 * 2**30, capability=9),
-    "v5e": Accelerator("tpu", "TPU v5 lite", int(15.75 * 2**30)),
-    "v6e": Accelerator("tpu", "TPU v6 lite", int(31.25 * 2**30)),
+    "a100": Accelerator(
+        "A100", 79, 2039e9, 25e9, (312, 156, 19.5, 19.5), Chip(8, 0, 108, 1.41, 40)
+    ),
+    "h100": Accelerator("H100", 79, 3350e9, 50e9, *_HOPPER),
+    "v5e": Accelerator("TPU v5 lite", 15.75, 819e9, 12.5e9, (197,)),
+    "v6e": Accelerator("TPU v6 lite", 31.25, 1640e9, 25e9, (918,)),
+    "h200": Accelerator("H200", 139.5, 4800e9, 50e9, *_HOPPER),
+    "b200": Accelerator(
+        "B200", 178, 7700e9, 50e9, (2250, 1125, 75, 37), Chip(10, 0, 148, 1.965, 126)
+    ),
+    "l4": Accelerator(
+        "L4", 22, 300e9, 25e9, (121, 60, 30.3, 0.47), Chip(8, 9, 58, 2.04, 48)
+    ),
+    "l40s": Accelerator(
+        "L40S", 44.3, 864e9, 25e9, (362, 183, 91.6, 1.4), Chip(8, 9, 142, 2.52, 96)
+    ),
+    "rtx3090": Accelerator(
+        "RTX 3090", 23.5, 936e9, 25e9, (71, 35.6, 35.6, 0.56), Chip(8, 6, 82, 1.695, 6)
+    ),
+    "rtx4090": Accelerator(
+        "RTX 4090", 23.5, 1008e9, 25e9, (165, 83, 83, 1.3), Chip(8, 9, 128, 2.52, 72)
+    ),
+    "rtx5090": Accelerator(
+        "RTX 5090", 31.3, 1792e9, 50e9, (210, 105, 105, 1.6), Chip(12, 0, 170, 2.41, 96)
+    ),
 }
 # As a `device`: whatever the machine at hand has, with speeds that are measured on it.
 MEASURED = "measured"
-_HOPPER_SXM = {"bf16": 989.0, "tf32": 494.5, "fp32": 67.0, "fp64": 67.0}
-# Peak TFLOP/s of dense products by their type, which is half of what NVIDIA's data
-# sheets give "with sparsity". A key matches the whole name that JAX reports, since
-# boards differ, and a MIG slice is named after a GPU of which it has only a part.
+# The peaks by the whole name that JAX reports, for a run's share of the peak. A part of
+# the name would not do, since boards differ, and a MIG slice is named after a GPU of
+# which it has only a part. The last rows are boards that a scheme cannot name.
 PEAK_TFLOPS = {
-    r"(NVIDIA )?A100[- ](SXM4-\d+GB|PCIE-\d+GB|\d+GB PCIe)": {
-        "bf16": 312.0,
-        "tf32": 156.0,
-        "fp32": 19.5,
-        "fp64": 19.5,
-    },
-    "NVIDIA H100 80GB HBM3": _HOPPER_SXM,
-    "NVIDIA H100 PCIe": {"bf16": 756.0, "tf32": 378.0, "fp32": 51.0, "fp64": 51.0},
-    "NVIDIA H100 NVL": {"bf16": 835.0},
-    "NVIDIA H200": _HOPPER_SXM,
-    "TPU v4": {"bf16": 275.0},
-    "TPU v5( lite|e)": {"bf16": 197.0},
-    "TPU v5p?": {"bf16": 459.0},
-    "TPU v6( lite|e)": {"bf16": 918.0},
+    **{f"(NVIDIA )?(GeForce )?{x.kind}": x.tflops for x in ACCELERATORS.values()},
+    r"(NVIDIA )?A100[- ]((SXM4|PCIE)-\d+GB|\d+GB PCIe)": ACCELERATORS["a100"].tflops,
+    "NVIDIA H100 80GB HBM3": ACCELERATORS["h100"].tflops,
+    **{f"TPU {name}": ACCELERATORS[name].tflops for name in ("v5e", "v6e")},
+    "NVIDIA H100 PCIe": (756, 378, 51, 51),
+    "NVIDIA H100 NVL": (835,),
+    "TPU v4": (275,),
+    "TPU v5p?": (459,),
 }
 
 
@@ -73,7 +130,8 @@ def find_peak_flops(device_kind: str, product_type: str) -> float | None:
         >>> find_peak_flops("NVIDIA A100-SXM4-80GB", "bf16") / 1e12
         312.0
     """
-    for pattern, peaks in PEAK_TFLOPS.items():
+    for pattern, tflops in PEAK_TFLOPS.items():
+        peaks = dict(zip(PRODUCT_TYPES, tflops, strict=False))
         if re.fullmatch(pattern, device_kind) and product_type in peaks:
             return peaks[product_type] * 1e12
     return None

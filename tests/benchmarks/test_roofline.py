@@ -30,7 +30,9 @@ def test_a_collective_is_hidden_behind_enough_products():
         for trips in ("1", "10")
     )
     assert short == pytest.approx(7 * 2 * 4096**2 / roofline.LINK_BYTES)
-    assert long == pytest.approx(10 * 2 * 4096**3 / roofline.PRODUCT_FLOPS)
+    assert long == pytest.approx(10 * 2 * 4096**3 / (0.7 * 989e12))
+    slower = roofline.Schedule(PROGRAM.replace("TRIPS", "10"), "rtx3090")
+    assert slower.estimate_seconds() == pytest.approx(long * 989 / 71)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.islands.stages.balance import balance_blocks
 from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.offload.sections import NoSectionsError, Sections, select_block
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
@@ -43,9 +44,6 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
 
 Tree = Any
-# A stage runs a block forward, again before its backward pass, and then backward at
-# twice that cost. The last stage has no need of the first of these passes.
-_PASSES, _LAST_STAGE_PASSES = 4, 3
 
 
 class StagePart(NamedTuple):
@@ -190,37 +188,6 @@ def find_holders(parts: Sequence[StagePart]) -> dict[str, list[int]]:
         for path in sorted(part.paths):
             holders.setdefault(path, []).append(stage)
     return {path: stages for path, stages in holders.items() if len(stages) > 1}
-
-
-def balance_blocks(
-    even: Sequence[int], head_blocks: float, every: int = 1
-) -> tuple[int, ...]:
-    """Returns the cut whose busiest stage has the least work.
-
-    Args:
-        even: The most even cut. It is kept unless another is better.
-        head_blocks: The work of the head, as a multiple of that of a block.
-        every: The blocks between two places at which the model may be cut.
-
-    Example:
-        >>> balance_blocks((10, 10, 10), head_blocks=8)
-        (11, 11, 8)
-        >>> balance_blocks((1, 1, 1, 1), head_blocks=0.1)
-        (1, 1, 1, 1)
-    """
-
-    def find_most_work(cut: Sequence[int]) -> float:
-        last = _LAST_STAGE_PASSES * (cut[-1] + head_blocks)
-        return max(_PASSES * max(cut[:-1]), last)
-
-    num_blocks, num_others = sum(even), len(even) - 1
-    cuts = [tuple(even)]
-    for num_segments in range(num_others, -(-num_blocks // every)):
-        share, rest = divmod(num_segments, num_others)
-        others = [(share + (stage < rest)) * every for stage in range(num_others)]
-        cuts.append((*others, num_blocks - sum(others)))
-    # Among equals, the one nearest to the even cut spreads the memory best.
-    return min(cuts, key=lambda cut: (find_most_work(cut), abs(cut[-1] - even[-1])))
 
 
 def _check_task(task: Task, shapes: Params) -> None:

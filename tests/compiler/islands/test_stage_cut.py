@@ -2,7 +2,8 @@
 
 import pytest
 
-from diamond.compiler.islands.stages.cut import balance_blocks, cut_model, find_holders
+from diamond.compiler.islands.stages.balance import balance_blocks
+from diamond.compiler.islands.stages.cut import cut_model, find_holders
 from diamond.compiler.islands.stages.traffic import count_stage_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline

@@ -54,6 +54,10 @@ def count_flops(session):
         ("NVIDIA A100-SXM4-40GB MIG 3g.20gb", None),
         ("NVIDIA RTX A1000", None),
         ("NVIDIA H200 NVL", None),
+        ("NVIDIA GeForce RTX 4090", 165),
+        ("NVIDIA GeForce RTX 4090 Laptop GPU", None),
+        ("NVIDIA L4", 121),
+        ("NVIDIA L40", None),
     ],
 )
 def test_a_peak_is_found_by_the_whole_name(kind, teraflops):
@@ -164,7 +168,7 @@ def read_first_record(session, folder):
 
 
 def test_a_run_logs_its_share_of_the_peak(tmp_path, monkeypatch):
-    monkeypatch.setitem(PEAK_TFLOPS, "cpu", {"bf16": MLP_FLOPS / 1e12})
+    monkeypatch.setitem(PEAK_TFLOPS, "cpu", (MLP_FLOPS / 1e12,))
     scheme, _ = load_text(f"{MLP}train {{ steps = 2; precision = bf16 }}")
     session = open_session(scheme, tmp_path, engine="mesh")
     record, told = read_first_record(session, tmp_path / "run")
