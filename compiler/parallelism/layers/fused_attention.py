@@ -247,7 +247,7 @@ def _find_capability(kind: str) -> int:
     """Returns the major compute capability of a GPU, also of one that is described."""
     if device := _find_local_device(kind):
         return int(float(device.compute_capability))
-    known = (each for each in ACCELERATORS.values() if each.kind in kind.split())
+    known = (each for each in ACCELERATORS.values() if f" {each.kind} " in f"{kind} ")
     # An unknown kind is that of another host, where the trial will judge it.
     return next((each.capability for each in known), _HOPPER)
 
