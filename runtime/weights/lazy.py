@@ -76,6 +76,8 @@ def release_pages(tensor: LazyTensor) -> None:
     if isinstance(tensor, LazyStack):
         for part in tensor.tensors:
             release_pages(part)
+    for array in getattr(tensor, "stored", ()):  # A quantized tensor has several.
+        release_pages(array)
     owner: object = tensor
     while isinstance(owner, np.ndarray):
         owner = owner.base

@@ -38,6 +38,7 @@ DTYPES: dict[str, Any] = {
     "BF16": ml_dtypes.bfloat16,
     "F8_E4M3": ml_dtypes.float8_e4m3fn,
     "F8_E5M2": ml_dtypes.float8_e5m2,
+    "F8_E8M0": ml_dtypes.float8_e8m0fnu,
     "I64": np.int64,
     "I32": np.int32,
     "I16": np.int16,
@@ -147,7 +148,7 @@ def _read_file(path: Path) -> Tensors:
         header = parse_json(data[LENGTH_BYTES:body_start].tobytes())
         header.pop(METADATA_KEY, None)
         body = data[body_start:]
-        return {name: _view_tensor(body, entry) for name, entry in header.items()}
+        return {name: _view_tensor(body, name, x) for name, x in header.items()}
     except FileNotFoundError:
         raise DataError(f"no such file: {path.absolute()}") from None
     except READ_ERRORS as error:
@@ -155,16 +156,17 @@ def _read_file(path: Path) -> Tensors:
         raise DataError(f"{path} is not a valid safetensors file: {reason}") from error
 
 
-def _view_tensor(body: NDArray[Any], entry: dict[str, Any]) -> NDArray[Any]:
+def _view_tensor(body: NDArray[Any], name: str, entry: dict[str, Any]) -> NDArray[Any]:
     """Validates a header entry and returns its tensor as a view of the file body."""
+    name = f"`{ascii(name)[1:-1]:.200}`"
     if entry["dtype"] not in DTYPES:
-        raise ValueError(f"tensors of type {entry['dtype']} are not supported")
+        raise ValueError(f"{name} has type {entry['dtype']}, which is not supported")
     dtype, shape = np.dtype(DTYPES[entry["dtype"]]), tuple(entry["shape"])
     start, end = entry["data_offsets"]
     if not 0 <= start <= end <= len(body):
-        raise ValueError("tensor data is out of bounds; the file may be truncated")
+        raise ValueError(f"{name} is out of bounds; the file may be truncated")
     if end - start != math.prod(shape) * dtype.itemsize:
-        raise ValueError("a tensor's byte size does not match its shape")
+        raise ValueError(f"the byte size of {name} does not match its shape")
     # The format does not guarantee aligned offsets, which this constructor tolerates.
     return np.ndarray(shape, dtype, body, start)
 

@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.hub.hugging_face_keys import (
     parse_llama,
     unsupported_error,
 )
+from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION, find_format
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 from diamond.dsl.vocabulary.queries.experts import normalizes_top_k
 
@@ -52,7 +53,6 @@ FIXED_OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
 # Keys that change any architecture, or its files, with their harmless values.
 COMMON_OPTIONS: dict[str, tuple[Any, ...]] = {
     "is_causal": (True,),
-    "quantization_config": (None,),
     "per_layer_config": (None, {}),
     "configuration_files": (None, []),
     "transformers_weights": (None, SINGLE_FILE),
@@ -139,6 +139,7 @@ def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
         >>> parse_settings(config)["layers"]
         2
     """
+    find_format(config)  # It refuses the formats that not even an import reads.
     model_type = config.get("model_type")
     if not isinstance(model_type, str) or model_type not in FIXED_OPTIONS:
         raise unsupported_error(f"`model_type = {model_type}`", FIXED_OPTIONS)
@@ -171,7 +172,7 @@ def restate_format_1(config: Config) -> dict[str, Any]:
         >>> restate_format_1({"model_type": "mistral", "num_key_value_heads": 2})
         {'model_type': 'mistral', 'num_key_value_heads': 2, 'sliding_window': None}
     """
-    ignored = {*COMMON_OPTIONS, "layer_types", "partial_rotary_factor"}
+    ignored = {*COMMON_OPTIONS, QUANTIZATION, "layer_types", "partial_rotary_factor"}
     ignored.add("original_max_position_embeddings")
     if config.get("rope_parameters"):
         ignored |= {"rope_scaling", "rope_theta"}

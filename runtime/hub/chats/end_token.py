@@ -24,7 +24,7 @@ from diamond.runtime.hub.chats.sandbox import MARK
 from diamond.runtime.hub.chats.template import JSON_ERRORS, ChatTemplate
 from diamond.runtime.hub.pretrained.start import list_absent
 from diamond.runtime.system.notes import as_warning
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.weights.downloads import read_weights
 
 # The first of these that a checkpoint has gives the logits. The last two are
 # embeddings, which a model without an output layer of its own uses as one.
@@ -76,7 +76,7 @@ def warn_of_untrained_end(
     absent = list_absent(scheme, options)
     if ("embed" if getattr(model, "tied", False) else "head.kernel") in absent:
         return
-    tensors = read_tensors(options.root / source, skips_missing=bool(absent))
+    tensors = read_weights(options.root / source, skips_missing=bool(absent))
     names = [name for end in OUTPUT_LAYERS for name in tensors if name.endswith(end)]
     paths = [name.replace(".", "/") for name in names]
     if isinstance(model, Transformer):
@@ -95,9 +95,9 @@ def warn_of_untrained_end(
     # Few rows are read, since the matrix of a large model has a gigabyte.
     sample = matrix[:: len(matrix) // NUM_SAMPLED_ROWS + 1].astype(np.float32)
     others = {*added, len(matrix) - 1} - {end}  # The last row is often padding.
-    rows = matrix[[x for x in others if x < len(matrix)]].astype(np.float32)
+    rows = (matrix[x].astype(np.float32) for x in others if x < len(matrix))
     row = matrix[end].astype(np.float32)
-    distance = np.linalg.norm([row, *(rows - row)], axis=1).min()
+    distance = np.linalg.norm([row, *(x - row for x in rows)], axis=1).min()
     if distance < MAX_DISTANCE * np.median(np.linalg.norm(sample, axis=1)):
         warning = as_warning(
             f"answers end with {added[end][0]!r}, which `{source}` has never learned "

@@ -28,7 +28,9 @@ from diamond.runtime.hub.pretrained.start import read_pretrained
 from diamond.runtime.storage.caches.entries import load_cached
 from diamond.runtime.storage.caches.rule import stamp_sources
 from diamond.runtime.system.notes import FIRST_RUN, NoteFn
-from diamond.runtime.weights.safetensors import Extent, locate_tensor, read_tensors
+from diamond.runtime.weights.downloads import read_weights
+from diamond.runtime.weights.quantized import list_stored
+from diamond.runtime.weights.safetensors import Extent, locate_tensor
 
 CHUNK_BYTES = 2**20  # A file is read in chunks of this size.
 MAX_UNCACHED_BYTES = 2**26  # Up to this much of a file is hashed anew, without a note.
@@ -163,15 +165,16 @@ def _group_by_parameter(
     scheme: Scheme, root: Path, name: str, absent: Collection[str] = ()
 ) -> dict[str, list[NDArray[Any]]]:
     if absent:
-        tensors = read_tensors(root / name, skips_missing=True)
+        tensors = read_weights(root / name, skips_missing=True)
     else:
         tensors = read_pretrained(root, name)
     if not isinstance(scheme.model, Transformer) or not (root / name / CONFIG).exists():
-        return {key: [tensor] for key, tensor in tensors.items()}
+        return {key: list_stored(tensor) for key, tensor in tensors.items()}
     try:
-        return group_tensors(scheme.model, tensors, absent)
+        groups = group_tensors(scheme.model, tensors, absent)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
+    return {key: list_stored(*group) for key, group in groups.items()}
 
 
 def _digest_parameter(tensors: list[NDArray[Any]], hashes: Iterable[str]) -> str:

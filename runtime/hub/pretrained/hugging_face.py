@@ -9,6 +9,7 @@ import re
 import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from diamond.dsl.vocabulary.hub.hugging_face import (
     restate_format_1,
     shorten_context,
 )
+from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -39,6 +41,7 @@ from diamond.runtime.hub.pretrained.hugging_face_params import (
 from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.lazy import AbsentTensor, LazyTensor
+from diamond.runtime.weights.quantized import take_view
 from diamond.runtime.weights.safetensors import Tensors, write_tensors
 
 # Some checkpoints have redundant tensors: causal masks and rotary frequencies.
@@ -174,10 +177,11 @@ def _split_experts(model: Transformer, tensors: Tensors) -> Tensors:
         if last not in layers or array.ndim != 3:
             split[name] = array
             continue
-        for index, expert in enumerate(array):
-            parts = np.array_split(expert, len(layers[last]))
-            for layer, part in zip(layers[last], parts, strict=True):
-                split[f"{prefix}.{index}.{layer}.weight"] = part
+        height = -(-array.shape[1] // len(layers[last]))
+        for index in range(len(array)):
+            for place, layer in enumerate(layers[last]):
+                part = itemgetter(np.s_[index, place * height : (place + 1) * height])
+                split[f"{prefix}.{index}.{layer}.weight"] = take_view(array, part)
     return split
 
 
@@ -191,7 +195,7 @@ def _check_tensors(mapping: ParamMapping, tensors: Tensors) -> None:
             )
         if not jnp.issubdtype(array.dtype, np.floating):
             raise ValueError(
-                f"`{name}` has type {array.dtype}: use weights that are not quantized"
+                f"`{name}` has type {array.dtype} and no scales: use weights in floats"
             )
 
 
@@ -273,6 +277,7 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
     # The base model may lack a head.
     name = name_architecture(config["model_type"])
     config = config | {"architectures": [name], "vocab_size": model.vocabulary}
+    config.pop(QUANTIZATION, None)  # An export has floats.
     max_positions = config.get("max_position_embeddings")
     if isinstance(max_positions, int) and max_positions < model.context:
         config["max_position_embeddings"] = model.context

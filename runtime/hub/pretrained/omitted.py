@@ -22,8 +22,8 @@ from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.start import add_tokens
+from diamond.runtime.weights.downloads import read_weights
 from diamond.runtime.weights.lazy import LazyTensor, release_pages
-from diamond.runtime.weights.safetensors import read_tensors
 
 OMITTED = "omitted"
 
@@ -88,7 +88,7 @@ class Omitted(NamedTuple):
                 "files of a site, or download the same revision"
             )
         assert isinstance(scheme.model, Transformer)
-        tensors = read_tensors(base.path, skips_missing=True)
+        tensors = read_weights(base.path, skips_missing=True)
         with as_data_error(f"{base.path} does not fit the run", (ValueError,)):
             return from_hugging_face(
                 scheme.model, base.path, tensors, absent=shards.list_absent()

@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.pretrained.hugging_face import HEAD, group_tensors
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
+from diamond.runtime.weights.downloads import name_matrix
 from diamond.runtime.weights.safetensors import read_index
 
 
@@ -75,14 +76,18 @@ def _quote(files: Collection[str]) -> str:
 def _map_files(model: Transformer, index: dict[str, str] | None) -> dict[str, set[str]]:
     if index is None:
         return {x.name: {SINGLE_FILE} for x in map_params(replace(model, vocabulary=2))}
-    # Arrays that are filled with their file's name are renamed and grouped as the real
+    # The scales of a quantized matrix may lie in another file than its codes.
+    homes: dict[str, set[str]] = {}
+    for name, file in index.items():
+        homes.setdefault(name_matrix(name), set()).add(file)
+    # Arrays that are filled with their own name are renamed and grouped as the real
     # tensors would be. Their shape is the smallest that fused experts can be split in.
     shape = model.experts or 1, 2, 1
-    marks = {name: np.broadcast_to(file, shape) for name, file in index.items()}
+    marks = {name: np.broadcast_to(name, shape) for name in homes}
     groups = group_tensors(model, marks)
-    files = {name: {str(x.flat[0]) for x in group} for name, group in groups.items()}
+    files = {k: {y for x in groups[k] for y in homes[x.flat[0]]} for k in groups}
     # Somebody has to check that a second copy of a tied embedding equals the first.
     # That falls to the last stage, which has both the embedding and the final norm.
     if model.tied and HEAD in index:
-        files["norm.scale"].add(index[HEAD])
+        files["norm.scale"] |= homes[HEAD]
     return files

@@ -52,13 +52,14 @@ from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.weights.downloads import read_weights
 from diamond.runtime.weights.lazy import (
     AbsentTensor,
     LazyStack,
     LazyTensor,
     release_pages,
 )
-from diamond.runtime.weights.safetensors import Tensors, read_tensors
+from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
 _ALIGNMENT = 64  # XLA copies a host array whose address is no multiple of this.
@@ -122,7 +123,7 @@ def start_from_weights(
     if options.lacks_weights:
         tensors = _make_zero_tensors(path)
     elif absent:
-        tensors = read_tensors(path, skips_missing=True)
+        tensors = read_weights(path, skips_missing=True)
     else:
         stored = read_pretrained(options.root, name)
         tensors = {k: x for k, x in stored.items() if k not in spare}
@@ -179,7 +180,7 @@ def read_pretrained(root: Path, name: str) -> Tensors:
             # Some problems have their own way out, after a colon.
             advice = "" if ": " in problem else ": copy or download the weights"
             raise DataError(f"`{name}` {problem}{advice}")
-    return read_tensors(path)
+    return read_weights(path)
 
 
 def warn_of_missing_weights(scheme: Scheme, root: Path, note: LogFn) -> bool:
@@ -319,8 +320,9 @@ def add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, A
             shape[dim] += count
             tensors[name] = AbsentTensor(name, tuple(shape))
             continue
-        mean = tensors[name].mean(dim, np.float64, keepdims=True).repeat(count, dim)
-        tensors[name] = np.append(tensors[name], mean.astype(tensors[name].dtype), dim)
+        old = np.asarray(tensors[name])
+        mean = old.mean(dim, np.float64, keepdims=True).repeat(count, dim)
+        tensors[name] = np.append(old, mean.astype(old.dtype), dim)
     return tensors
 
 

@@ -1,0 +1,47 @@
+"""Reads from a Hugging Face config in which format the model's weights are stored."""
+
+from diamond.dsl.vocabulary.hub.hugging_face_keys import Config
+
+QUANTIZATION = "quantization_config"
+DOWNLOAD_FORMATS = ("nf4", "fp8", "mxfp4")
+
+
+def find_format(config: Config) -> str | None:
+    """Returns one of `DOWNLOAD_FORMATS`, or None if the weights are not quantized.
+
+    Raises:
+        ValueError: If they are quantized in another way.
+
+    Example:
+        >>> find_format({"quantization_config": {"quant_method": "mxfp4"}})
+        'mxfp4'
+    """
+    # The first configs of bitsandbytes had no `quant_method`, so its flags decide.
+    match config.get(QUANTIZATION) or None:
+        case None:
+            return None
+        case {"load_in_8bit": True}:
+            name = "bitsandbytes' int8"
+        case {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}:
+            return "nf4"
+        case {"quant_method": "bitsandbytes", "bnb_4bit_quant_type": "nf4"}:
+            return "nf4"
+        case {"load_in_4bit": True}:
+            name = "bitsandbytes' fp4"
+        case {"quant_method": "fp8", "weight_block_size": [int(m), int(n)]} if (
+            0 < m < 2**31 and 0 < n < 2**31
+        ):
+            return "fp8"
+        case {"quant_method": "fp8"}:
+            name = "fp8 without a valid `weight_block_size`"
+        case {"quant_method": "mxfp4"}:
+            return "mxfp4"
+        case {"quant_method": method}:
+            name = f"the method {method!a:.40}"
+        case _:
+            name = "no `quant_method`"
+    raise ValueError(
+        f"`{QUANTIZATION}` has {name}, and only bitsandbytes' NF4, fp8 in blocks and "
+        "MXFP4 can be read: download the original weights, which `lora(base = nf4)` "
+        "quantizes while loading"
+    )
