@@ -20,7 +20,8 @@ from diamond.compiler.offload.sections import (
     select_block,
     select_read,
 )
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.parallelism.layers.packing import zero_packed
+from diamond.compiler.parallelism.layers.precision import cast_floats
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -97,7 +98,7 @@ def differentiate_by_blocks(
         if model.precision != "bf16":
             return zero.all_gather(layers)
         # The gradients of the microbatches are added in fp32.
-        return jax.tree.map(widen_to_fp32, zero.all_gather_bf16(layers))
+        return cast_floats(zero.all_gather_bf16(layers), jnp.float32)
 
     def reduce(gradients: Params) -> Params:
         if zero := select_zero(gradients):
@@ -124,7 +125,7 @@ def differentiate_by_blocks(
             if dy is None:
                 dy = make_zeros(y) | {"loss": jnp.full_like(y["loss"], scale)}
             gradients, dx = vjp(dy)
-            return (metrics, gradients), dx
+            return (metrics, zero_packed(gradients)), dx
 
         return _map_microbatches(pull_back, count, x, dy, batch)
 

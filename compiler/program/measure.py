@@ -235,7 +235,7 @@ def _gather(context: StepContext, model: Params) -> tuple[Params, LoopSettings]:
 
     def make_feed(held: Any) -> Any:
         # The loss rounds the model's parameters, and a metric's outputs may not.
-        dtype = jax.tree.leaves(held)[0].dtype
+        dtype = jnp.result_type(*jax.tree.leaves(held))
         return feed._replace(load=lambda *row: cast_floats(feed.load(*row), dtype))
 
     return join_trees(model, params), loop._replace(make_feed=make_feed)

@@ -16,6 +16,7 @@ import jax
 
 from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.cores import count_cores
+from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.step.model_variables import Variables
 from diamond.compiler.step.task import Batch, Metrics, Params, make_zeros
 
@@ -45,8 +46,9 @@ def make_gradient_fn(loss: Callable[..., LossWithAux]) -> Callable[..., Gradient
     """Differentiates a loss with respect to its first argument."""
 
     def gradient_fn(*args: Any) -> GradientResult:
-        gradients, (metrics, variables) = jax.grad(loss, has_aux=True)(*args)
-        return GradientResult(metrics, gradients, variables)
+        differentiate = jax.grad(loss, has_aux=True, allow_int=True)
+        gradients, (metrics, variables) = differentiate(*args)
+        return GradientResult(metrics, zero_packed(gradients), variables)
 
     return gradient_fn
 
@@ -90,7 +92,7 @@ def accumulate_gradients(
         totals, variables = carry
         metrics, grads, variables = gradient_fn(tied_params, variables, microbatch)
         totals = jax.tree.map(
-            lambda total, x: total + x * (1 / num_microbatches),
+            lambda total, x: total + (x * (1 / num_microbatches)).astype(total.dtype),
             totals,
             (metrics, grads),
         )

@@ -370,7 +370,7 @@ class ShardedModel:
         """Returns ZeRO's initial error-feedback state, as entries of `State.mixers`."""
         if self.compressed is None:
             return {}
-        dtype = jax.tree.leaves(params)[0].dtype
+        dtype = jnp.result_type(*jax.tree.leaves(params))  # Frozen ones are narrower.
         return {self.compressed.state_key: self.compressed.init(dtype)}
 
     def reduce_compressed(

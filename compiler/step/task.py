@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
@@ -325,6 +326,8 @@ class Task(NamedTuple):
         prefers_tiles: Whether a CPU should take the gradient of a few examples at a
             time (see `accumulation.py`). The loss must then be a plain mean over the
             examples, whose tokens are the array `x`.
+        packings: The layout of each frozen kernel that is packed into few bits, by its
+            path in the result of `export`, in which no blocks are stacked.
     """
 
     init: Callable[[jax.Array], Params]
@@ -364,6 +367,7 @@ class Task(NamedTuple):
     bottleneck_width: int | None = None
     stage_blocks: tuple[int, ...] = ()
     prefers_tiles: bool = False
+    packings: Mapping[str, Packing] = {}
 
     @property
     def training_loss(self) -> Callable[[Params, Batch], Any]:

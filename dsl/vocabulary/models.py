@@ -267,6 +267,12 @@ class Lora(Term):
     `transformer` keeps some of these in one matrix, as `k_proj` with `v_proj`, and
     `gate_proj` with `up_proj`. They then share an adapter, and the run says so.
 
+    `base` rounds the frozen kernels while they are loaded (QLoRA; Dettmers et al.,
+    2023). A value then takes 4.5 bits in `nf4` and 8.5 in `int8`, on devices and in
+    checkpoints. `fp8` and `mxfp4` are for models that were released in those formats,
+    and `mxfp4` applies only to experts. Embeddings, the head, norms and routers follow
+    `precision`.
+
     Example:
         >>> from diamond.dsl.vocabulary import Train
         >>> train = Train(pretrained="base.safetensors", adapt=Lora(rank=16))
@@ -278,6 +284,11 @@ class Lora(Term):
     )
     targets: tuple[str, ...] = arg(
         "glob patterns for the layers to adapt instead", default=()
+    )
+    base: str | None = arg(
+        "the format in which the frozen linear layers and experts are held",
+        default=None,
+        choices=("bf16", "int8", "nf4", "fp8", "mxfp4"),
     )
 
 

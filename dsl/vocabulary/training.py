@@ -135,7 +135,7 @@ class Train(Term):
     )
     precision: str = arg(
         "dtype of parameters and arithmetic; `bf16` is mixed precision, which keeps "
-        "parameters, optimizer state and exchanges in fp32",
+        "trained parameters, optimizer state and exchanges in fp32",
         default="fp32",
         choices=("fp32", "fp64", "bf16"),
     )

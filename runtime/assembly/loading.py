@@ -58,7 +58,8 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
     # A private run's checkpoints may all be newer than the run, or it may have none
     # yet. Its budget says what its steps have protected in any case.
     protects_rows = peers.run_on_first(functools.partial(_has_sampled_rows, run_dir))
-    return rules._replace(protects_rows=protects_rows)
+    holds_fp32 = peers.run_on_first(RunDirectory(run_dir).holds_fp32)
+    return rules._replace(protects_rows=protects_rows, holds_fp32=holds_fp32)
 
 
 def _has_sampled_rows(run_dir: Path) -> bool:

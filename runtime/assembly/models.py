@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.tasks.precision import round_frozen
 from diamond.runtime.tasks.user_code.decomposition import ReadBatch
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 
@@ -90,18 +91,24 @@ def build_task(
     Raises:
         ValueError: If the model, data, loss and optimizer are incompatible.
     """
+
+    def make_task(parts: UserParts) -> Task:
+        task = parts.make_task(scheme, *examples)
+        is_rounded = scheme.train.precision == "bf16" and not options.rules.holds_fp32
+        return round_frozen(task) if is_rounded else task
+
     parts = parts.with_plugins(scheme)
     model: Any = parts.model
     # A part can come from PyTorch only if the user's program has imported `torch`. An
     # imported model is recognized by its attribute `graph_model`.
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
-        return BuiltTask(parts.make_task(scheme, *examples), parts)
+        return BuiltTask(make_task(parts), parts)
     from diamond.runtime.hub import front_ends
     from diamond.runtime.hub.imported.open import start_model
 
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
-    task = start_model(parts.make_task(scheme, *examples), parts.model, scheme, options)
+    task = start_model(make_task(parts), parts.model, scheme, options)
     files = front_ends.collect_model_files(parts.model)
     modes = front_ends.collect_modes(parts.model)
     return BuiltTask(

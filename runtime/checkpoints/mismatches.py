@@ -30,8 +30,18 @@ def collect_names(saved: Records, abstract: Any) -> set[str]:
 
 def find_mismatches(saved: Records, abstract: Any) -> set[str]:
     """Returns the paths that differ in shape or dtype, or exist on only one side."""
-    expected = leaves.record_leaves(abstract)
-    return {leaf.name for leaf in set(saved).symmetric_difference(expected)}
+    old, new = ({*map(_widen, x)} for x in (saved, leaves.record_leaves(abstract)))
+    return {leaf.name for leaf in old ^ new}
+
+
+def _widen(leaf: LeafRecord) -> LeafRecord:
+    """Ignores that a frozen parameter is in bf16, since restoring converts it.
+
+    A run may thus change its precision, or begin to train such a parameter.
+    """
+    if leaf.dtype == "bfloat16" and leaf.name.startswith(("params/", "average")):
+        return LeafRecord(leaf.name, "float32", leaf.shape)
+    return leaf
 
 
 def make_mismatch_error(saved: Records, abstract: Any) -> SetupError:

@@ -74,6 +74,7 @@ class Rules(NamedTuple):
             row of means is an example.
         protects_rows: Differential privacy protects single rows, even if the table has
             a `group`.
+        holds_fp32: Frozen parameters stay in fp32 under `precision = bf16`.
     """
 
     widens_integers: bool = False
@@ -87,6 +88,7 @@ class Rules(NamedTuple):
     draws_windows: bool = False
     misreads_cells: bool = False
     protects_rows: bool = False
+    holds_fp32: bool = False
 
     def narrow(self, config: object) -> "Rules":
         """Returns the rules that apply to the data with the settings `config`.
@@ -134,7 +136,8 @@ class Rules(NamedTuple):
 
 
 CURRENT = Rules()
-FORMAT_3 = Rules(
+FORMAT_4 = Rules(holds_fp32=True)
+FORMAT_3 = FORMAT_4._replace(
     misreads_chats=True, draws_windows=True, misreads_cells=True, protects_rows=True
 )
 FORMAT_2 = FORMAT_3._replace(lacks_cohorts=True, keeps_rough_errors=True)
@@ -143,7 +146,8 @@ FORMAT_1 = Rules(*[True] * len(Rules._fields))
 
 def find_rules(number: int | None) -> Rules:
     """Returns the rules of a run that began in the format with this number."""
-    return {1: FORMAT_1, 2: FORMAT_2, 3: FORMAT_3}.get(number or 0, CURRENT)
+    rules = {1: FORMAT_1, 2: FORMAT_2, 3: FORMAT_3, 4: FORMAT_4}
+    return rules.get(number or 0, CURRENT)
 
 
 def warn(log: LogFn, fault: str) -> None:

@@ -36,7 +36,7 @@ from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.expert_layers import ExpertDense
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.models.initial_noise import sample_normal_by_keys
-from diamond.runtime.models.layers import Dense
+from diamond.runtime.models.layers import Dense, PackedParam
 
 M = TypeVar("M", bound=nnx.Module)
 
@@ -50,7 +50,7 @@ class Adapter(nnx.Module):
 
     def __init__(self, layer: Any, config: Lora, noise: jax.Array) -> None:
         shape, dims = layer.kernel.shape, read_dim_names(layer.kernel)
-        start, stop = _find_input_dims(layer)
+        start, stop = find_input_dims(layer)
         self.column_group = getattr(layer, "column_group", None)
         self.row_group = getattr(layer, "row_group", None)
         self.scale = config.alpha / config.rank
@@ -93,9 +93,9 @@ class WeightAdapter(nnx.Module):
         self.b = nnx.Param(b, dims=weight.dims[:2])
 
 
-def _find_input_dims(layer: Any) -> tuple[int, int]:
+def find_input_dims(layer: Any) -> tuple[int, int]:
     """Returns the range of a kernel's input dims. Earlier dims stack matrices."""
-    rank = layer.kernel.ndim
+    rank = vars(layer)["kernel"].ndim  # The attribute would compute any update.
     if isinstance(layer, Dense):
         return 0, len(layer.in_shape)
     if isinstance(layer, ExpertDense):
@@ -119,7 +119,9 @@ def _adapt_class(cls: Any) -> Any:
 
     def read_kernel(self: Any) -> Any:
         kernel, factors = vars(self)["kernel"], self.adapter.read_factors()
-        return kernel.replace(_add_update(kernel[...], self.adapter.scale, *factors))
+        merged = _add_update(kernel[...], self.adapter.scale, *factors)
+        is_packed = isinstance(kernel, PackedParam)
+        return nnx.Param(merged) if is_packed else kernel.replace(merged)
 
     def call(self: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Applies the factors in turn, which spares a gradient of the kernel's size."""
@@ -169,7 +171,7 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
         is_matrix = getattr(weight, "torch_role", "") in ("matrix", "transposed")
         if is_matrix and is_target(name, config.targets or ["*"]):
             node.adapter = WeightAdapter(weight, config, rngs.params())
-    shapes = [(*x.kernel.shape[: _find_input_dims(x)[1]], config.rank) for x in layers]
+    shapes = [(*x.kernel.shape[: find_input_dims(x)[1]], config.rank) for x in layers]
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
         layer.adapter = nnx.data(Adapter(layer, config, noise))

@@ -27,6 +27,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.runtime.models.layers import read_stored
 from diamond.runtime.models.sharded_layers import derive_class
 from diamond.runtime.models.variables import Path, nest_by_strings, stringify_path
 
@@ -127,7 +128,11 @@ def _find_forwarded(jaxpr: Any) -> list[int | None]:
 def _split_block(block: Any) -> tuple[Any, dict[Path, Any], dict[Path, Any]]:
     """Returns a block's graph, its parameters and its other arrays."""
     graph, *states = nnx.split(block, nnx.Param, ...)
-    params, others = (flatten_mapping(nnx.to_pure_dict(state)) for state in states)
+
+    def read_value(leaf: Any) -> Any:
+        return read_stored(leaf) if isinstance(leaf, nnx.Variable) else leaf
+
+    params, others = (flatten_mapping(nnx.to_pure_dict(x, read_value)) for x in states)
     return graph, params, others
 
 

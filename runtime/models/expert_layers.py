@@ -7,9 +7,11 @@ import jax
 from flax import nnx
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.packing import Kernel, Packed
+from diamond.runtime.models.layers import read_kernel
 
 # `(rows, kernels) -> rows` multiplies each row by its expert's kernel, `[E, m, n]`.
-Multiply = Callable[[jax.Array, jax.Array], jax.Array]
+Multiply = Callable[[jax.Array, Kernel], jax.Array]
 
 
 class ExpertDense(nnx.Module):
@@ -35,7 +37,7 @@ class ExpertDense(nnx.Module):
 
     def __call__(self, rows: jax.Array, multiply: Multiply) -> jax.Array:
         """Maps `[..., inputs]` to `[..., outputs]`, with the outputs in one dim."""
-        y = apply_kernels(self.kernel[...], rows, multiply)
+        y = apply_kernels(read_kernel(self.kernel), rows, multiply)
         if self.adapter is None:
             return y
         a, b = self.adapter.read_factors()
@@ -43,6 +45,9 @@ class ExpertDense(nnx.Module):
         return y + apply_kernels(b, low_rank, multiply)
 
 
-def apply_kernels(kernels: jax.Array, rows: jax.Array, multiply: Multiply) -> jax.Array:
+def apply_kernels(kernels: Kernel, rows: jax.Array, multiply: Multiply) -> jax.Array:
     """Multiplies rows by a stack of kernels that may have several dims of outputs."""
+    if isinstance(kernels, Packed):
+        data, packing = jax.lax.collapse(kernels.data, 2), kernels.packing
+        return multiply(rows, Packed(data, packing._replace(dim=-2), kernels.dtype))
     return multiply(rows, kernels.reshape(*kernels.shape[:2], -1))

@@ -20,10 +20,12 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
+from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.models.blocks import locate_blocks
 from diamond.runtime.models.dim_names import read_dim_names
+from diamond.runtime.models.layers import PackedParam, read_stored
 from diamond.runtime.models.sharded_layers import (
     PoolsVariables,
     adapt_tables,
@@ -53,7 +55,7 @@ class FunctionalModule(NamedTuple):
             indices are ints instead of strings.
         dims: Tree like `params` with a tuple of logical dim names per leaf. The tuple
             is empty for an unannotated parameter.
-        dtypes: Dtype of each parameter, keyed by its dotted path.
+        dtypes: Dtype of each parameter that is not packed, keyed by its dotted path.
         variables: Functions that thread the variables through training, or None if the
             module has no variables.
         tables: The `/`-joined path of each `nnx.Embed`'s parameter.
@@ -62,6 +64,7 @@ class FunctionalModule(NamedTuple):
         shard: Builds one device's part of the model. None if only XLA can shard it.
         has_experts: Whether it has experts with a capacity or with a balance loss.
         frozen: The `/`-joined paths of parameters that the model itself has frozen.
+        packings: The layout of each packed kernel, by its `/`-joined path.
     """
 
     init: Callable[[jax.Array], Params]
@@ -76,6 +79,7 @@ class FunctionalModule(NamedTuple):
     shard: Callable[[ModelAxes], Any] | None = None
     has_experts: bool = False
     frozen: frozenset[str] = frozenset()
+    packings: Mapping[str, Packing] = {}
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module in evaluation mode."""
@@ -317,15 +321,18 @@ def _make_functional(
             module.eval()
         return module
 
-    dims, dtypes = {}, {}
+    dims, dtypes, packings = {}, {}, {}
     for path, variable in flat_params.items():
-        name, dtype = ".".join(stringify_path(path)), variable.get_value().dtype
+        name, dtype = ".".join(stringify_path(path)), read_stored(variable).dtype
+        dims[stringify_path(path)] = read_dim_names(variable)
+        if isinstance(variable, PackedParam):
+            packings["/".join(stringify_path(path))] = variable.packing
+            continue
         if not jnp.issubdtype(dtype, jnp.floating):
             raise ValueError(
                 f"parameter `{name}` of the model has type {dtype}; parameters must "
                 "be floating-point numbers: keep it as a plain array instead"
             )
-        dims[stringify_path(path)] = read_dim_names(variable)
         dtypes[name] = dtype
     variable_fns = make_variable_functions(
         template.variables,
@@ -339,6 +346,7 @@ def _make_functional(
         export=export,
         dims=unflatten_mapping(dims),
         dtypes=dtypes,
+        packings=packings,
         variables=variable_fns if variables else None,
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
         num_blocks=template.num_blocks,

@@ -19,6 +19,12 @@ from flax import nnx
 
 from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.packing import (
+    Kernel,
+    Packed,
+    apply_kernel,
+    widen,
+)
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.runtime.models.example_keys import sample_uniform_at
@@ -31,6 +37,31 @@ HEAD_INIT_SCALE = 0.1
 # Rows that a transpose reads at once. A first-level cache holds at least 8 lines whose
 # addresses differ by a large power of two.
 STRIP_WIDTH = 8
+
+
+class PackedParam(nnx.Param[jax.Array]):
+    """A frozen kernel in few bits, with the metadata `packing` and `wide_dtype`.
+
+    Reading its value widens it, so any layer can use it. Diamond's own layers call
+    `read_kernel` instead, and so keep no widened kernel for the backward pass.
+    """
+
+    def get_value(self, *, index: Any = ...) -> jax.Array:
+        """Returns the kernel's values, or those at `index`."""
+        return widen(read_kernel(self))[index]
+
+
+def read_kernel(param: nnx.Variable[jax.Array]) -> Kernel:
+    """Returns a parameter's array, which stays packed if it is."""
+    if isinstance(param, PackedParam):
+        return Packed(param.get_raw_value(), param.packing, param.wide_dtype)
+    return param.get_value()
+
+
+def read_stored(variable: nnx.Variable[Any]) -> Any:
+    """Returns a variable's array as the state holds it, which may be packed bytes."""
+    value = read_kernel(variable)
+    return value.data if isinstance(value, Packed) else value
 
 
 def make_normal_param(
@@ -130,10 +161,16 @@ class Dense(nnx.Module):
         fan_in = math.prod(self.in_shape)
         # XLA's CPU backend computes the weight gradient over twice as fast in 2D.
         x = x.reshape(-1, fan_in)
-        kernel = self.kernel[...].reshape(fan_in, -1)
-        if fan_in > kernel.shape[1] and is_traced_for_cpu():
-            kernel = transpose_gradient(kernel)
-        y = fp32_einsum("ij,jk->ik", x, kernel) if self.fp32_output else x @ kernel
+
+        def multiply(x: jax.Array, kernel: jax.Array) -> jax.Array:
+            kernel = kernel.reshape(fan_in, -1)
+            if fan_in > kernel.shape[1] and is_traced_for_cpu():
+                kernel = transpose_gradient(kernel)
+            if self.fp32_output:
+                return fp32_einsum("ij,jk->ik", x, kernel)
+            return x @ kernel
+
+        y = apply_kernel(multiply, x, read_kernel(self.kernel))
         if self.adapter is not None:
             y = y + self.adapter(x)
         if self.row_group is not None:

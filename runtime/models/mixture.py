@@ -26,6 +26,7 @@ from diamond.compiler.parallelism.expert import (
     count_expert_slots,
 )
 from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
+from diamond.compiler.parallelism.layers.packing import Kernel, apply_kernel
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
@@ -35,7 +36,7 @@ from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.queries.experts import may_drop_tokens, normalizes_top_k
 from diamond.runtime.models.blocks import apply_blocks
 from diamond.runtime.models.expert_layers import ExpertDense, Multiply, apply_kernels
-from diamond.runtime.models.layers import Dense, make_normal_param
+from diamond.runtime.models.layers import Dense, make_normal_param, read_kernel
 from diamond.runtime.models.transformer import (
     BlockBase,
     TransformerModule,
@@ -175,8 +176,8 @@ class Mixture(nnx.Module):
     def _apply_to_slots(self, x: jax.Array) -> jax.Array:
         """Maps `[experts, slots, width]` to the same shape, on any devices."""
 
-        def multiply(rows: jax.Array, kernels: jax.Array) -> Any:
-            product = jnp.einsum("esm,emn->esn", rows, kernels)
+        def multiply(rows: jax.Array, kernels: Kernel) -> Any:
+            product = apply_kernel(jnp.matmul, rows, kernels)
             return checkpoint_name(product, EXPERT_PRODUCT)
 
         if self.expert_group is None:
@@ -194,7 +195,7 @@ class Mixture(nnx.Module):
         def project(layer: Any, x: jax.Array) -> jax.Array:
             if isinstance(layer, ExpertDense):
                 return layer(x, multiply)
-            return apply_kernels(layer[...], x, multiply)
+            return apply_kernels(read_kernel(layer), x, multiply)
 
         up = project(self.up, rows)
         if self.is_gated:

@@ -19,6 +19,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.step.task import Params
 from diamond.runtime.models.example_keys import KEY_WORDS, make_example_keys
+from diamond.runtime.models.layers import read_stored
 from diamond.runtime.models.sharded_layers import adapt_layers
 
 Path = tuple[Any, ...]  # Attribute names and list indices from the root module.
@@ -105,7 +106,7 @@ def make_variable_functions(
 
 def get_raw_array(variable: nnx.Variable[Any]) -> Any:
     """Returns a variable's value, with PRNG keys unwrapped to `uint32[..., 2]`."""
-    value = variable.get_value()
+    value = read_stored(variable)
     if isinstance(variable, nnx.RngKey):
         return jax.random.key_data(value)[..., :KEY_WORDS]
     return value

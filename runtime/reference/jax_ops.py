@@ -26,7 +26,7 @@ def cached_jit(function: Function) -> Function:
 @functools.lru_cache(maxsize=32)
 def jit_value_and_grad(loss: Function) -> Function:
     """Returns a jitted `(params, batch) -> (loss, grads)`."""
-    return jax.jit(jax.value_and_grad(loss))
+    return jax.jit(jax.value_and_grad(loss, allow_int=True))
 
 
 @functools.lru_cache(maxsize=32)

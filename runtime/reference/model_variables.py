@@ -148,7 +148,7 @@ def _jit_joint_grad(
         losses, variables = loss(params, variables, batch)
         return losses.sum(), (losses, variables)
 
-    return jax.jit(jax.grad(sum_losses, has_aux=True))
+    return jax.jit(jax.grad(sum_losses, has_aux=True, allow_int=True))
 
 
 def exchange_variables(

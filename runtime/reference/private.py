@@ -142,4 +142,4 @@ def _jit_gradient(stateless: Callable[..., Any], stateful: Any) -> Callable[...,
         num_rows = len(batch[EXAMPLE_INDICES])
         return value.sum / num_rows if isinstance(value, Mean) else value, variables
 
-    return jax.jit(jax.grad(loss, has_aux=True))
+    return jax.jit(jax.grad(loss, has_aux=True, allow_int=True))

@@ -28,6 +28,8 @@ Tree = dict[str, Any]
 Leaves = list[Array]
 Vector = NDArray[Any]
 LeafIndices = tuple[int, ...]  # Positions in a `Leaves` list.
+# The last is the type of the gradient that JAX gives to the bytes of a packed kernel.
+_FROZEN_DTYPES = np.uint8, jax.numpy.bfloat16, jax.float0
 
 
 class Layout(NamedTuple):
@@ -57,15 +59,18 @@ def get_layout(tree: Tree) -> Layout:
 def flatten(tree: Tree) -> Vector:
     """Packs a tree into a vector of shape `[num_params]`.
 
+    Frozen parameters in few bits take the type of the others, which holds them exactly.
+
     Raises:
-        ValueError: If the leaves have different dtypes, which concatenation would
+        ValueError: If those others have different dtypes, which concatenation would
             silently promote.
     """
     leaves = [np.asarray(leaf) for _, leaf in walk_leaves(tree)]
-    if any(leaf.dtype != leaves[0].dtype for leaf in leaves):
-        dtypes = sorted({str(leaf.dtype) for leaf in leaves})
+    dtypes = sorted({str(x.dtype) for x in leaves if x.dtype not in _FROZEN_DTYPES})
+    if len(dtypes) > 1:
         raise ValueError(f"expected parameters of a single dtype, got {dtypes}")
-    return join_leaves(leaves)
+    leaves = [np.zeros(x.shape) if x.dtype == jax.float0 else x for x in leaves]
+    return join_leaves([x.astype(*dtypes or [x.dtype], copy=False) for x in leaves])
 
 
 def join_leaves(leaves: Sequence[Array]) -> Vector:
@@ -104,6 +109,12 @@ def unflatten(vector: Vector, like: Tree) -> Tree:
         {'a': array([0.]), 'b': array([1., 2.])}
     """
     leaves = split_leaves(vector, get_layout(like))
+    for i, (_, old) in enumerate(walk_leaves(like)):
+        # A mean of equal values may be off in its last bit.
+        if old.dtype == np.uint8:
+            leaves[i] = np.rint(leaves[i])
+        if old.dtype in _FROZEN_DTYPES:
+            leaves[i] = leaves[i].astype(old.dtype)
     tree: Tree = jax.tree.unflatten(jax.tree.structure(like), leaves)
     return tree
 

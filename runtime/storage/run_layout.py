@@ -23,7 +23,7 @@ student-*/      nested runs that distill an ensemble
 
 import contextlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -150,9 +150,25 @@ class RunDirectory:
 
     def find_old_format(self) -> int | None:
         """Returns 1, 2 or 3 if the run reads its data by the rules of that format."""
+        formats = [contents.get("format") for contents in self._read_descriptions()]
+        return next((number for number in (1, 2, 3) if number in formats), None)
+
+    def holds_fp32(self) -> bool:
+        """Returns whether the run has checkpoints, with all parameters in fp32."""
+        with contextlib.suppress(KeyError, TypeError, AttributeError):
+            dtypes = {
+                leaf["dtype"]
+                for contents in self._read_descriptions()
+                for leaf in contents.get("leaves", ())
+                if "params" in leaf["name"].split("/")[:2]
+            }
+            return dtypes == {"float32"}
+        return False
+
+    def _read_descriptions(self) -> Iterator[dict[str, Any]]:
+        """Yields the contents of the checkpoints' manifests and of `inputs.json`."""
         refresh(self.path)
-        formats = []
-        # Checkpoints go first: `inputs.json` has the number before they are deleted.
+        # Checkpoints go first: `inputs.json` has the format before they are deleted.
         for path in (
             *self.checkpoints.glob(f"step-*/{MANIFEST_FILE}"),
             self.path / INPUTS_FILE,
@@ -160,8 +176,7 @@ class RunDirectory:
             # Damage is reported by those who need the rest of the file.
             with contextlib.suppress(OSError, ValueError, TypeError):
                 data = files.read_regular(path.parent, path.name, MAX_INPUTS_BYTES)
-                formats.append(check_type(dict, parse_json(data)).get("format"))
-        return next((number for number in (1, 2, 3) if number in formats), None)
+                yield check_type(dict, parse_json(data))
 
     def write_info(
         self,

@@ -113,6 +113,7 @@ def build_task(
         tables=model.tables,
         row_finder=make_task_finder,
         optimizer_traits=traits,
+        packings=model.packings,
     )
     if not objective.accepts_shards:
         return _add_user_loss(task, train, model, objective)

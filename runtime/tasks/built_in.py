@@ -15,11 +15,16 @@ import jax
 import optax
 
 from diamond.compiler.parallelism.layers.block_loop import is_looped
-from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.parallelism.model_axes import (
+    UNSHARDED,
+    ModelAxes,
+    find_model_axes,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
 )
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.accumulation import MAX_TILED_WIDTH
 from diamond.compiler.step.task import BatchShapes, BlockUse, Task
 from diamond.dsl.legality.bottleneck import check_cuts
@@ -53,6 +58,7 @@ from diamond.runtime.models import (
     functionalize,
     make_module_factory,
 )
+from diamond.runtime.models.frozen_base import narrow_base
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.losses import LossFn
@@ -83,6 +89,8 @@ class _ModelSpec(NamedTuple):
     adapt: Lora | None
     num_categories: int
     has_x64: bool  # part of the key, because it changes default dtypes
+    # The arguments of `narrow_base`, if the base is packed.
+    base: tuple[Train, ModelAxes] | None = None
 
 
 def count_categories(preprocessing: Mapping[str, Any]) -> int:
@@ -146,6 +154,8 @@ def make_built_in_task(
         else 0,
         has_x64=jax.config.read("jax_enable_x64"),
     )
+    if train.adapt and train.adapt.base:
+        spec = spec._replace(base=(train, find_model_axes(make_mesh_axes(scheme))))
     stage_blocks, num_chunks = None, 1
     for _, pipeline in iter_active_strategies(scheme, Pipeline):
         if not isinstance(model, Transformer):
@@ -182,8 +192,14 @@ def make_built_in_task(
 
 def _make_factory(spec: _ModelSpec, axes: ModelAxes) -> ModuleFactory:
     options = spec._asdict()
-    del options["has_x64"]
-    return make_module_factory(options.pop("model"), axes=axes, **options)
+    del options["has_x64"], options["base"]
+    make = make_module_factory(options.pop("model"), axes=axes, **options)
+    if spec.base is None:
+        return make
+    train, all_axes = spec.base
+    # The layers of a shard already have their local sizes.
+    pending = UNSHARDED if axes.tensor or axes.features else all_axes
+    return lambda rngs: narrow_base(make(rngs), train, pending)
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)

@@ -4,7 +4,8 @@
 * `bf16` is mixed precision. Parameters are stored in float32 and rounded to bfloat16,
   along with the inputs, for each forward pass. The loss is returned in float32. A
   PyTorch model gets its inputs and buffers in float32, and rounds values only where
-  they enter a product, as it would under `autocast`.
+  they enter a product, as it would under `autocast`. Frozen parameters are rounded
+  once, and stored in bfloat16.
 * `fp64` promotes parameters and batches, and requires `jax_enable_x64`.
 """
 
@@ -22,8 +23,10 @@ from diamond.compiler.parallelism.layers.precision import (
     widen_to_fp32,
 )
 from diamond.compiler.step.mean import Mean
-from diamond.compiler.step.task import Batch, Params, split_aux
+from diamond.compiler.step.task import Batch, Params, Task, split_aux
+from diamond.dsl.vocabulary.queries.groups import find_adapted_layer
 from diamond.runtime.models import FunctionalModule, ModuleFactory
+from diamond.runtime.tasks.muon.matrices import format_path
 from diamond.runtime.tasks.tracing import inspect_module
 
 # Parameter dtypes that a model may be constructed with, the preferred one first.
@@ -119,6 +122,24 @@ def widen_init(
         return widen_to_fp64(base_init(key))
 
     return init
+
+
+def round_frozen(task: Task) -> Task:
+    """Makes a task in mixed precision hold its frozen parameters in bf16."""
+    mask_trained = task.optimizer_traits.mask_trained
+    if mask_trained is None:
+        return task
+
+    def hold(keys: tuple[Any, ...], x: jax.Array, is_trained: bool) -> Any:
+        # A frozen adapter is only there to make its block like the others.
+        is_adapter = find_adapted_layer(format_path(keys)) is not None
+        return x if is_trained or is_adapter else round_to_bf16(x)
+
+    def init(key: jax.Array) -> Params:
+        params = task.init(key)
+        return jax.tree.map_with_path(hold, params, mask_trained(params))
+
+    return task._replace(init=init)
 
 
 def loss_in_bf16(

@@ -14,11 +14,12 @@ from flax import nnx
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.offload.sections import NoSectionsError
-from diamond.compiler.parallelism.model_axes import UNSHARDED
+from diamond.compiler.parallelism.model_axes import UNSHARDED, find_model_axes
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_saved_blocks,
     order_stacked_blocks,
 )
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
@@ -37,6 +38,8 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.models import FunctionalModule, ModuleFactory, functionalize
 from diamond.runtime.models.adapters import adapt_model
+from diamond.runtime.models.frozen_base import narrow_base
+from diamond.runtime.models.functional import select_submodule
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import make_built_in_task
@@ -100,6 +103,9 @@ def make_task(
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
     if model is not None:
         model = adapt_model(model, scheme.train)
+    if model is not None and scheme.train.adapt and scheme.train.adapt.base:
+        axes = find_model_axes(make_mesh_axes(scheme))
+        model = select_submodule(model, lambda x: narrow_base(x, scheme.train, axes))
     if shapes is None and data is not None:
         shapes = data.example_shapes()
     if model is None:

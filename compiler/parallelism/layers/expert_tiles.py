@@ -28,6 +28,7 @@ from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.expert import ExpertSlots
+from diamond.compiler.parallelism.layers.packing import Kernel, Packed, widen
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
 from diamond.compiler.plan.scopes import name_repeats_scope, name_rows_scope
@@ -62,7 +63,7 @@ class ExpertTiles(NamedTuple):
         return self.slots.dispatch(tokens).reshape(-1, tokens.shape[1])
 
     def multiply(
-        self, rows: jax.Array, kernels: jax.Array, *, transposed: bool = False
+        self, rows: jax.Array, kernels: Kernel, *, transposed: bool = False
     ) -> jax.Array:
         """Multiplies each row by its expert's kernel: `[rows, m]` -> `[rows, n]`.
 
@@ -139,7 +140,7 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
 
 @functools.partial(custom_vjp, nondiff_argnums=(3,))
 def _multiply(
-    tiles: jax.Array, kernels: jax.Array, owners: jax.Array, transposed: bool
+    tiles: jax.Array, kernels: Kernel, owners: jax.Array, transposed: bool
 ) -> jax.Array:
     """Maps `[tiles, B, m]` to `[tiles, B, n]`, each tile by the kernel of its owner.
 
@@ -148,9 +149,10 @@ def _multiply(
     """
     subscripts = "...bm,...nm->...bn" if transposed else "...bm,...mn->...bn"
 
-    def visit(y: jax.Array, span: _Span, tiles: jax.Array, kernels: jax.Array) -> Any:
-        selected = kernels.at[span.owner].get(mode="clip")
-        product = jnp.einsum(subscripts, span.read(tiles), selected)
+    def visit(y: jax.Array, span: _Span, tiles: jax.Array, kernels: Kernel) -> Any:
+        # Of packed kernels, only those of this turn are widened.
+        selected = jax.tree.map(lambda x: x.at[span.owner].get(mode="clip"), kernels)
+        product = jnp.einsum(subscripts, span.read(tiles), widen(selected))
         product = product.reshape(span.length, *y.shape[1:])
         return jax.lax.dynamic_update_slice_in_dim(y, product, span.start, 0)
 
@@ -161,10 +163,13 @@ def _multiply(
 
 
 def _multiply_backward(
-    transposed: bool, saved: tuple[jax.Array, ...], cotangent: jax.Array
-) -> tuple[jax.Array, jax.Array, None]:
+    transposed: bool, saved: tuple[Any, ...], cotangent: jax.Array
+) -> tuple[jax.Array, jax.Array | None, None]:
     """Returns both gradients. Nothing uses that of frozen kernels, so it never runs."""
     tiles, kernels, owners = saved
+    d_tiles = _multiply(cotangent, kernels, owners, not transposed)
+    if isinstance(kernels, Packed):
+        return d_tiles, None, None
 
     def visit(total: jax.Array, span: _Span, left: jax.Array, right: jax.Array) -> Any:
         operands = "...bm,...bn->...mn", span.read(left), span.read(right)
@@ -175,7 +180,6 @@ def _multiply_backward(
     zeros = widen_to_fp32(jnp.zeros_like(kernels))
     operands = (cotangent, tiles) if transposed else (tiles, cotangent)
     gradient = _choose_loop(kernels, visit)(zeros, owners, *operands)
-    d_tiles = _multiply(cotangent, kernels, owners, not transposed)
     return d_tiles, gradient.astype(kernels.dtype), None
 
 
@@ -198,7 +202,7 @@ class _Span(NamedTuple):
         return part.reshape(*self.owner.shape, -1, tiles.shape[2])
 
 
-def _choose_loop(kernels: jax.Array, visit: _Visit) -> Callable[..., Any]:
+def _choose_loop(kernels: Kernel, visit: _Visit) -> Callable[..., Any]:
     """Returns `(result, owners, *operands) -> result`, which visits all used tiles."""
     num_experts, *sides = kernels.shape
     if is_traced_for_cpu() and min(sides) > _MAX_NARROW_SIDE:

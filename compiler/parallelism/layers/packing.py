@@ -268,3 +268,14 @@ def apply_kernel(
     apply = jax.custom_vjp(forward)
     apply.defvjp(lambda x, kernel: (forward(x, kernel), kernel), backward)
     return apply(x, kernel)
+
+
+def zero_packed(gradients: Any) -> Any:
+    """Gives packed kernels a gradient of zero bytes, which nothing will read.
+
+    JAX's own for integers has the type `float0`, which takes part in no arithmetic.
+    """
+    return jax.tree.map(
+        lambda x: jnp.zeros(x.shape, np.uint8) if x.dtype == jax.float0 else x,
+        gradients,
+    )

@@ -14,6 +14,7 @@ import jax
 from jax.extend import core
 
 from diamond.compiler.compat import is_var, read_atom, run_equations
+from diamond.compiler.parallelism.layers.packing import zero_packed
 
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
@@ -58,7 +59,7 @@ def split_backward(
         weights: Any, x: jax.Array, d_output: Any, *rest: Any
     ) -> Any:
         outputs, vjp_fn = jax.vjp(lambda w, x: function(w, x, *rest), weights, x)
-        d_weights, dx = vjp_fn(d_output)
+        d_weights, dx = zero_packed(vjp_fn(d_output))
         return outputs, dx, d_weights
 
     # It maps (*weights, x, *d_outputs, *rest) to (*outputs, dx, *d_weights).

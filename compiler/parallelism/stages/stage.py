@@ -20,6 +20,7 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.bottleneck import pad_channels
+from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.stages.slots import UNUSED, Instruction, SlottedTable
 from diamond.compiler.parallelism.stages.split_backward import (
     SplitBackward,
@@ -237,7 +238,7 @@ class Stage:
         output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
         block_vars = _write_chunk(carry.variables.blocks, new_vars, work)
         sums, end_vars, d_output = self._backprop_loss(scopes, carry, work, output)
-        chunk_grads, dx = vjp_fn(d_output)
+        chunk_grads, dx = zero_packed(vjp_fn(d_output))
         sums = _add_chunk_gradients(sums, chunk_grads, work)
         carry = carry._replace(
             sums=sums, variables=StageVariables(end_vars, block_vars)
@@ -298,7 +299,7 @@ class Stage:
             metrics, new_vars = result
             # Scaling the seed cotangent scales the gradients of all stages.
             grads, dy = vjp_fn(jnp.full_like(loss, fraction * self.grad_scale))
-            grads = jax.tree.map(jnp.add, sums.end_grads, grads)
+            grads = jax.tree.map(jnp.add, sums.end_grads, zero_packed(grads))
             metrics = jax.tree.map(lambda s, x: s + x * fraction, sums.metrics, metrics)
             return sums._replace(metrics=metrics, end_grads=grads), new_vars, dy
 
@@ -330,7 +331,8 @@ class Stage:
 
         def backprop_embedding() -> tuple[StageSums, Any]:
             _, vjp_fn, new_vars = jax.vjp(embed, self.end_params, has_aux=True)
-            end_grads = jax.tree.map(jnp.add, carry.sums.end_grads, *vjp_fn(dx))
+            [grads] = zero_packed(vjp_fn(dx))
+            end_grads = jax.tree.map(jnp.add, carry.sums.end_grads, grads)
             return carry.sums._replace(end_grads=end_grads), new_vars
 
         sums, end_vars = jax.lax.cond(

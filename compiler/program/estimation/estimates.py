@@ -62,7 +62,8 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     # Gradient coding processes every example `plan.repeats` times.
     local_batch = resize_batch(batch_shapes, plan.num_batch_shards, plan.repeats)
     params = task.abstract_params()
-    traced = jax.jit(jax.value_and_grad(task.loss)).trace(params, local_batch)
+    differentiate = jax.value_and_grad(task.loss, allow_int=True)
+    traced = jax.jit(differentiate).trace(params, local_batch)
     cost = traced.lower().cost_analysis()
     if cost is None:
         return replace(plan, flops=None)

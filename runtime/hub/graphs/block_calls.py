@@ -22,6 +22,7 @@ from diamond.runtime.hub.graphs.interpreter import LowRank, run_graph
 from diamond.runtime.hub.graphs.pieces import Chain, Piece, cut_graph
 from diamond.runtime.models.adapters import WeightAdapter
 from diamond.runtime.models.blocks import NoLoopError, apply_blocks
+from diamond.runtime.models.layers import read_kernel
 
 
 class GraphCall:
@@ -64,7 +65,7 @@ class GraphCall:
                 continue
             path, _, last = name.rpartition(".")
             owner = find_attribute(layer, path)
-            value = getattr(owner, last).get_value()
+            value: Any = read_kernel(getattr(owner, last))
             adapter = getattr(owner, "adapter", None)
             if spec.role and isinstance(adapter, WeightAdapter):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])

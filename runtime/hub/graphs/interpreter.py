@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.parallelism.layers.packing import Kernel, Packed, widen
 from diamond.compiler.step.model_variables import is_float
 from diamond.compiler.step.task import gather_batch
 from diamond.runtime.hub.graphs.graph import Graph, Node, Ref, iter_refs
@@ -37,12 +38,14 @@ MAX_RANK = 16
 # `parts`.
 GATHER = "gather_batch"
 OPERATORS[GATHER] = lambda x, parts: gather_batch(x)
+# These operators take one argument as a packed kernel. All others get it widened.
+_KERNELS = {"linear": "weight", "expert_linear": "weight", "addmm": "mat2"}
 
 
 class LowRank(NamedTuple):
     """A weight with a LoRA adapter, which stands for `weight + b @ a`."""
 
-    weight: jax.Array
+    weight: Kernel
     a: jax.Array
     b: jax.Array
 
@@ -131,7 +134,7 @@ class _Frame:
         self._learned = {
             Ref("tensor", name)
             for name, x in tensors.items()
-            if jax.tree.leaves(x)[0].dtype == jnp.bfloat16
+            if (x.weight if isinstance(x, LowRank) else x).dtype == jnp.bfloat16
         }
         self.pooled: set[Ref] = set()
 
@@ -147,11 +150,11 @@ class _Frame:
         if isinstance(value, Ref):
             value = self._values[value.kind][value.key]
         if isinstance(value, LowRank):
-            value = value.weight + jnp.tensordot(value.b, value.a, 1)
+            value = widen(value.weight) + jnp.tensordot(value.b, value.a, 1)
         if isinstance(value, list | tuple):
             return [self.read(x, dtype) for x in value]
         if hasattr(value, "dtype") and is_float(value):
-            return value.astype(dtype or self._float)
+            return widen(value.astype(dtype or self._float))
         return value
 
     def run(self, index: int, node: Node) -> None:
@@ -187,19 +190,30 @@ class _Frame:
             is_pooled = node.batch_dim not in (None, 1)
             args["axes"] = self._axes if is_pooled else ()
             self.pooled |= {ref} if is_pooled else set()
-        weight = node.args.get("weight") if name == "linear" else None
-        if weight and isinstance(x := self._values[weight.kind][weight.key], LowRank):
-            # The input is multiplied by LoRA's `a` and then by `b`. Forming `b @ a`
-            # first would need a gradient as large as the whole weight.
-            args["weight"], a, b = self.read(list(x), dtype)
-            result = row(**args) + args["x"] @ a.T @ b.T
-        else:
-            result = row(**args)
+        result = self._call(row, node, args, dtype or self._float)
         for leaf in jax.tree.leaves(result):
             shape = (abs(leaf),) if isinstance(leaf, int) else jnp.shape(leaf)
             if math.prod(shape) > MAX_VALUES or len(shape) > MAX_RANK:
                 raise ValueError(f"a result of shape {shape} is too large")
         self._values["node"].append(result)
+
+    def _call(self, row: Any, node: Node, args: dict[str, Any], dtype: Any) -> Any:
+        """Calls an operator, without widening its kernel or merging an adapter."""
+        name = node.op.partition(".")[0]
+        ref = node.args.get(_KERNELS.get(name, ""))
+        weight = self._values[ref.kind][ref.key] if isinstance(ref, Ref) else None
+        if isinstance(weight, Packed):
+            return row(**args | {_KERNELS[name]: weight.astype(dtype)})
+        if not isinstance(weight, LowRank):
+            return row(**args)
+        # The input is multiplied by one factor and then by the other. Forming `b @ a`
+        # first would need a gradient as large as the whole weight.
+        base, a, b = weight.weight.astype(dtype), *self.read(weight[1:], dtype)
+        if name == "linear":
+            return row(**args | {"weight": base}) + args["x"] @ a.T @ b.T
+        if name == "addmm" and isinstance(base, Packed):
+            return row(**args | {"mat2": base}) + args["alpha"] * args["mat1"] @ b @ a
+        return row(**args)
 
     def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:
         """Returns the function by which the node at `index` draws random numbers.

@@ -59,6 +59,7 @@ from diamond.runtime.weights.lazy import (
     LazyTensor,
     release_pages,
 )
+from diamond.runtime.weights.quantize import pack_lazily
 from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
@@ -279,7 +280,11 @@ def _replace_initial_values(
         )
     if random:
         note(f"initialized anew, and not from `{source}`: {format_names(random)}")
-    stored = _stack_blocks(slots, {**tensors, **kept})
+    tensors = {**tensors, **kept}
+    for name in slots:
+        if packing := task.packings.get(name.replace(".", "/")):
+            tensors[name] = pack_lazily(tensors[name], packing)
+    stored = _stack_blocks(slots, tensors)
 
     def init(key: jax.Array) -> Params:
         """Initializes the model, with placeholders for the pretrained parameters."""
@@ -352,7 +357,8 @@ def _stack_blocks(
         if slot.path not in stacks:
             # The rows that no block fills are padding. Their type is the narrowest, so
             # that stacking does not widen the stored one.
-            stacks[slot.path] = [np.broadcast_to(False, slot.shape)] * slot.num_rows
+            padding = np.broadcast_to(False, tensors[name].shape)
+            stacks[slot.path] = [padding] * slot.num_rows
         stacks[slot.path][slot.block_index] = tensors[name]
     return values | {path: LazyStack(rows, dim=0) for path, rows in stacks.items()}
 
@@ -384,14 +390,19 @@ def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[A
 
 def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
     """Maps each tensor name, such as `blocks.0.mlp.up.kernel`, to its destination."""
+    parameters = flatten_mapping(task.abstract_params())
     slots = {
         path: _Slot(path, leaf.shape)
         for path, leaf in flatten_mapping(params).items()
-        if jnp.issubdtype(leaf.dtype, np.floating)  # skips RNG keys and counters
+        # This skips the keys and the counters among the model's variables.
+        if jnp.issubdtype(leaf.dtype, np.floating) or path in parameters
     }
     # `export` unstacks pipeline blocks by indexing the leaves. Passing slots instead of
     # arrays records which index ends up under which name.
     exported = flatten_mapping(task.export(unflatten_mapping(slots)))
+    for path, slot in exported.items():
+        if packing := task.packings.get("/".join(map(str, path))):
+            exported[path] = replace(slot, shape=packing.unpack_shape(slot.shape))
     return {".".join(map(str, path)): slot for path, slot in exported.items()}
 
 

@@ -9,12 +9,13 @@ import jax.numpy as jnp
 from jax import Array
 
 from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
+from diamond.compiler.parallelism.layers.packing import Kernel
 from diamond.runtime.hub.graphs.operators.table import row
 
 
 @row("expert_linear")
 def _apply_experts(
-    x: Array, experts: Array, weight: Array, bias: Array | None, inputs_first: bool
+    x: Array, experts: Array, weight: Kernel, bias: Array | None, inputs_first: bool
 ) -> Array:
     """Applies to each row of `x` the linear layer of its expert, and keeps their order.
 
@@ -25,7 +26,7 @@ def _apply_experts(
         bias: `[experts, out]`, if the layer has one.
         inputs_first: Whether each matrix is the transpose of PyTorch's usual layout.
     """
-    tiles = sort_by_expert(experts[:, None], len(weight))
+    tiles = sort_by_expert(experts[:, None], weight.shape[0])
     y = tiles.multiply(tiles.dispatch(x), weight, transposed=not inputs_first)
     if bias is not None:
         y += tiles.select(bias)

@@ -10,6 +10,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax import Array, lax, nn, ops
 
+from diamond.compiler.parallelism.layers.packing import Kernel, apply_kernel
 from diamond.runtime.hub.graphs.operators.draws import Draw, drop_out
 from diamond.runtime.hub.graphs.operators.table import row
 
@@ -20,14 +21,14 @@ row("_log_softmax")(lambda x, dim, half_to_float: nn.log_softmax(x, (dim,)[: x.n
 
 
 @row("addmm.default")
-def _addmm(x: Array, mat1: Array, mat2: Array, beta: float, alpha: float) -> Array:
-    return alpha * (mat1 @ mat2) + (beta * x if beta else 0)
+def _addmm(x: Array, mat1: Array, mat2: Kernel, beta: float, alpha: float) -> Array:
+    return alpha * apply_kernel(jnp.matmul, mat1, mat2) + (beta * x if beta else 0)
 
 
 @row("linear")
-def apply_linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
+def apply_linear(x: Array, weight: Kernel, bias: Array | None = None) -> Array:
     """Multiplies by a weight in PyTorch's layout, `[out, in]`."""
-    y = jnp.inner(lax.collapse(x, 0, -1), weight)
+    y = apply_kernel(jnp.inner, lax.collapse(x, 0, -1), weight)
     y = y.reshape(x.shape[:-1] + weight.shape[:-1])
     return y if bias is None else y + bias
 
