@@ -55,6 +55,7 @@ class Executables:
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
         measure_locally: `Task.measure` of NumPy parameters, on one device.
         frozen: The parameters that no step changes, donates or copies.
+        base: Their arrays, while `hold_base` keeps them.
         average: Maintains a running average of the parameters. None if not configured.
         periods: Chooses the periods of the exchanges, between steps.
         population: The mesh axis of a population, or None.
@@ -63,6 +64,7 @@ class Executables:
     """
 
     overlapped: tuple[str, ...] = ()
+    base: Params = None
 
     def __init__(
         self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
@@ -87,10 +89,15 @@ class Executables:
         )
         frozen = self.frozen = context.frozen
         init_state = self._lowering.init_state
-        self._init_state = jax.jit(
-            (lambda *model: frozen.omit(init_state(*model)))
-            if frozen.indices
-            else init_state,
+
+        def derive_state(params: Params, variables: Any, base: Params = None) -> Any:
+            if base is not None:
+                first = (0,) * len(context.replica_dims.params)
+                params = frozen.join(params, jax.tree.map(lambda x: x[first], base))
+            return frozen.omit(init_state(params, variables))
+
+        self._init_state: Any = jax.jit(
+            derive_state if frozen.indices else init_state,
             out_shardings=frozen.omit(self._state_shardings),
         )
         self._consolidation = Consolidation(context)
@@ -109,6 +116,14 @@ class Executables:
         self._router = make_router(plan, task)
         self.population = find_population_axis(plan.axes)
 
+    def hold_base(self, state: State | None) -> None:
+        """Keeps a state's frozen parameters, or with None releases them.
+
+        Loading and quantizing them can take minutes, and a device may not have room for
+        two copies. So `init` returns these same arrays from now on, whatever its key.
+        """
+        self.base = state and self.frozen.split(state.params)[1]
+
     @pause_collector()
     def init(self, key: jax.Array) -> StateArrays:
         """Initializes the training state from a PRNG key."""
@@ -118,8 +133,12 @@ class Executables:
         is_heavy = self.frozen.indices or self._context.plan.num_parameters > 2**20
         is_heavy = is_heavy and not isinstance(key, jax.core.Tracer)
         if load_weights is not None:
-            params = self._load_params(load_weights, key)
             variables = load_weights(variables or {}) or None
+        if self.base is not None:
+            arrays = self._init_state(self._init_trained(key), variables, self.base)
+            return self.frozen.join_state(arrays, self.base)
+        if load_weights is not None:
+            params = self._load_params(load_weights, key)
         elif is_heavy and ignores_key(self._lowering.init_params, key):
             # The weights are given. An executable would keep them as its constants.
             # They are copied on the host, since one device may not hold them twice.
@@ -145,6 +164,13 @@ class Executables:
             leaves[i] = reshape_shards(leaves[i], shape, shardings[i])
         _, frozen = self.frozen.split(jax.tree.unflatten(treedef, leaves))
         return self.frozen.join_state(arrays, frozen)
+
+    def _init_trained(self, key: jax.Array) -> Params:
+        """Returns the initial parameters, with None for the frozen ones."""
+        order = [tensor.path for tensor in self._context.plan.tensors]
+        whole = jax.tree.structure(self._param_shardings)
+        paths, _ = self.frozen.split(jax.tree.unflatten(whole, order))
+        return jax.tree.map(self.init_selected(jax.tree.leaves(paths), key).get, paths)
 
     def _trace_params(self, key: jax.Array) -> Any:
         """Returns the shapes and shardings of one replica's parameters."""

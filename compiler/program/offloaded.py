@@ -97,6 +97,9 @@ class OffloadedExecutables(Executables):
                 batch = resize_batch(batch_shapes, 1, size)
                 self.trace_abstract_step(whole, due, batch)
 
+    def hold_base(self, state: State | None) -> None:
+        """Keeps nothing, since a state is derived layer by layer from a whole model."""
+
     @property
     def arrays(self) -> StateArrays:
         """The training state, whose shardings say what is in host memory."""

@@ -83,6 +83,8 @@ class CheckpointReader:
         self._warn, self._stacking = warn, stacking
         self._home = find_home(self.directory.parent)
         self._peers = self._home.on_each_disk(peers)
+        # These frozen weights are in memory already, by the name of their directory.
+        self._held: dict[str, Arrays] = {}
 
     def path(self, step: int) -> Path:
         """Returns the directory for `step`, whether or not it exists."""
@@ -302,7 +304,7 @@ class CheckpointReader:
         manifest.check_files(saved, self.path(step))
         if name := frozen.read_reference(saved).directory:
             self._fetch(self.directory / name)
-            frozen.verify(self.directory / name)
+            frozen.verify(self.directory / name, reads_files=name not in self._held)
 
     def _verify_collectively(self, step: int, abstract: Any = None) -> Records:
         """Waits for rank 0 to verify a step, and then calls `read_records`."""
@@ -370,7 +372,12 @@ class CheckpointReader:
                 shared[name] = target
         with _wrap_read_errors(step):
             arrays: Arrays = ocp.load(self.path(step) / manifest.STATE_DIR, own)
-            arrays |= frozen.load(self.directory / reference.directory, shared)
+            if held := self._held.get(reference.directory):
+                arrays |= {
+                    x: held[f"params/{frozen.to_stored_name(x)}"] for x in shared
+                }
+            else:
+                arrays |= frozen.load(self.directory / reference.directory, shared)
         check_precision(manifest.read_manifest(self.path(step)).leaves, arrays)
         return arrays
 

@@ -120,6 +120,19 @@ class CheckpointStore(CheckpointReader):
                 self._warn(f"`{reference.directory}` was damaged, and is written again")
         return self._peers.run_on_first(self._recover)
 
+    def hold_frozen(self, params: Any) -> None:
+        """Has `restore` reuse these frozen parameters, or with None releases them.
+
+        That applies only to the steps that were saved with the very same values.
+        """
+        arrays = leaves.to_arrays({"params": params})
+        name = self._frozen.split(arrays)[0].directory
+        self._held = {name: arrays} if name else {}
+
+    def holds_frozen_of(self, step: int) -> bool:
+        """Returns whether `restore` would reuse the arrays of `hold_frozen`."""
+        return self._read_reference(step).directory in self._held
+
     def _recover(self) -> int | None:
         with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
             files.make_directory(self.directory)

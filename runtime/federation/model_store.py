@@ -56,25 +56,40 @@ class SiteStore:
         store: The site's checkpoints, with its present settings.
         program: The program of the site's replica or stage.
         scheme: The scheme, with any pipeline.
-        initial: The initial state, if the caller has made it already.
 
     Attributes:
         checkpoints: The underlying files.
     """
 
-    def __init__(
-        self,
-        store: RunStore,
-        program: Program,
-        scheme: Scheme,
-        initial: State | None = None,
-    ) -> None:
+    def __init__(self, store: RunStore, program: Program, scheme: Scheme) -> None:
         self._store, self.checkpoints = store, store.checkpoints
         self._program, self._place = program, ReplicaPlace(program)
         self._scheme = scheme
         self._outdated_steps = set[int]()  # those from before a change of settings
         copies.restore_backups(store.run.checkpoints)
-        store.allow_non_finite_of(initial or self._place.init())
+
+    def load(self) -> State:
+        """Returns the initial state, whose frozen weights all later states will share.
+
+        A site calls this once, after `recover` and before it saves anything.
+        """
+        step, abstract = self._store.latest_step, self._place.abstract
+        executables = self._program.executables
+        # A checkpoint has these weights as they are held, which spares quantizing them.
+        if (
+            step
+            and self._store.frozen_tensors
+            and self.checkpoints.matches(step, abstract)
+        ):
+            executables.hold_base(self.checkpoints.restore(step, abstract))
+        state: State = self._place.init()
+        self._hold_base(state)
+        self._store.allow_non_finite_of(state)
+        return state
+
+    def _hold_base(self, state: State | None) -> None:
+        self._program.executables.hold_base(state)
+        self.checkpoints.hold_frozen(self._program.executables.base)
 
     def discard(self) -> None:
         """Deletes the checkpoints of a run that has gone back to its start."""
@@ -151,6 +166,8 @@ class SiteStore:
         """
         place = ProgramPlace(self._program) if skips_exchanges else self._place
         start = recall_start(self._store, step or None)
+        if step and not self.checkpoints.holds_frozen_of(step):
+            self._hold_base(None)  # The step has other frozen weights, which need room.
         state: State = restore(start, self.checkpoints, place)
         return state
 
@@ -238,6 +255,7 @@ class ModelStore(SiteStore):
         are. Nor is any deleted up to the last one that is kept for good.
         """
         state = self._place.init()._replace(step=np.array(step, np.int32))
+        self._store.allow_non_finite_of(state)
         state = import_replica(state, model, self._program.executables.frozen)
         has_ended = self._has_current_scheme(last_step)
         steps = (x for x in self.checkpoints.all_steps() if x <= last_step)

@@ -19,6 +19,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.islands.island import Island
+from diamond.compiler.program.buffer_views import view_one_replica
 from diamond.compiler.step.spikes import SPIKES_KEY
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import PREDICTED
@@ -416,4 +417,6 @@ class Study(BaseStudy):
 
         A digest would not do, because devices round the weights differently.
         """
-        return sketch_arrays(jax.tree.leaves(self.init().params))
+        # An accelerator's array keeps its copy on the host, so this reads a view.
+        arrays = jax.tree.leaves(self.init().params)
+        return sketch_arrays(view_one_replica(x, x.shape) for x in arrays)

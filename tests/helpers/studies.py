@@ -129,7 +129,7 @@ class Consortium:
             method = getattr(model_store.ModelStore, name)
             monkeypatch.setattr(model_store.ModelStore, name, _locked(method, lock))
         monkeypatch.setattr(ModelWriter, "save", _locked(ModelWriter.save, lock))
-        for name in ("save", "restore", "adopt"):
+        for name in ("save", "restore", "adopt", "load"):
             method = getattr(model_store.SiteStore, name)
             monkeypatch.setattr(model_store.SiteStore, name, _locked(method, lock))
 

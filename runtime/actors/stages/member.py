@@ -31,20 +31,27 @@ def ask_for_host(link: Link) -> int:
 
 
 def warm_up_stage(
-    job: StageJob, program: StageProgram, initial: State | None = None
+    job: StageJob, program: StageProgram, init: Callable[[], State] | None = None
 ) -> None:
     """Compiles a stage's program by running it, so that its first step delays nobody.
 
-    This uses up the `initial` state, which is made here unless the caller has one.
+    This uses up an initial state, which `init` returns if it is given. Its frozen
+    weights stay loaded for the states that follow.
 
     Raises:
         InvalidSchemeError: If the stage cannot be compiled for this model.
     """
     own = program.island.program
+
+    def load() -> State:
+        state = own.init(jax.random.key(job.session.scheme.train.seed))
+        own.executables.hold_base(state)
+        return state
+
     with wrap_value_errors():
         limit_kept_memory(sum(x.elements for x in find_frozen_tensors(own.plan)))
-        state = initial or own.init(jax.random.key(job.session.scheme.train.seed))
-        program.warm_up(state, job.read_shard(0))
+        # No variable here has the state, whose arrays the warm-up frees as it goes.
+        program.warm_up((init or load)(), job.read_shard(0))
 
 
 def make_stage_member(

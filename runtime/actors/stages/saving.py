@@ -59,12 +59,14 @@ class SharedStageDuties(StageDuties):
         """Returns the stage's state at a saved step, or the initial one for step 0."""
         place, checkpoints = self._place, self._checkpoints
         step = instruction.step
+        executables = self._program.executables
         # Shapes alone do not tell which arrays start with an infinity, as those of some
         # optimizers do. So the initial state is made even if a saved one replaces it.
         self._store.allow_non_finite_of(state := place.init())
         if step == 0:
             return place.from_saved(state)
         del state  # Two states may not fit on the devices.
+        executables.hold_base(None)
         checkpoints.trust_frozen_of(step)
         start = recall_start(self._store, step)
         if is_recut := place.is_recut(checkpoints, step):
@@ -73,7 +75,9 @@ class SharedStageDuties(StageDuties):
             had_hosts = BLOCKS_KEY in start.saved
             how = "with other stages" if had_hosts else "without a host for each stage"
             warnings.warn(_RESTART_WARNING.format(how=how), stacklevel=1)
-        return place.from_saved(restore(start, checkpoints, place, is_recut=is_recut))
+        state = restore(start, checkpoints, place, is_recut=is_recut)
+        executables.hold_base(state)
+        return place.from_saved(state)
 
     def report(
         self, state: State, instruction: Instruction, mean: Sequence[Array]

@@ -302,6 +302,8 @@ class ReplicaSite:
             study, site, self._models, state.progress, batches, keep
         )
         state.stack.callback(self._duties.close)
+        with state.progress.show_activity("loading the weights"):
+            self._models.load()
         with state.progress.show_activity("compiling"):
             warm_up_island(study.island, self._duties.trial_batch)
         if not start.step:

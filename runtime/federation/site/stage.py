@@ -74,7 +74,8 @@ def _open_study(
         )
         # The cut, and so the files that each site needs, follow from the data's shapes.
         # A site with data therefore describes it even while it lacks its own files.
-        base.check_weights(study.list_unread(site), may_lack=own is not None)
+        unread = study.list_unread(site)
+        study.base_digests = base.check_weights(unread, may_lack=own is not None)
         study.known_tokenizer = state.tokenizer
         state.agree(hosted.scheme, (study.session.data, study), None)
         return study
@@ -127,8 +128,10 @@ class StageSite:
         self.study, self._site, self._stage = study, site, site % study.num_stages
         for line in study.describe_files(self._stage):
             self._progress.note(line)
-        base = state.open_base(hosted.scheme)
-        study.base_digests = base.check_weights(study.list_unread(site))
+        # The first comparison has left out any files that the site lacked.
+        unread = study.list_unread(site)
+        if study.shards.by_parameter.keys() - unread - {*(study.base_digests or ())}:
+            study.base_digests = state.open_base(hosted.scheme).check_weights(unread)
         self._program = study.get_program(self._stage)
         self._own = self._program.island.program
         sent = [*list_stage_disclosures(study, site), *state.dialog.optional]
@@ -139,9 +142,7 @@ class StageSite:
             meta=study.meta | about,
             frozen_tensors=find_frozen_tensors(self._own.plan),
         )
-        # Loading a large stage takes minutes, so the warm-up uses the same state.
-        initial = study.init(self._stage)
-        self._store = SiteStore(store, self._own, study.job.hosted.scheme, initial)
+        self._store = SiteStore(store, self._own, study.job.hosted.scheme)
         forms = study.timetable.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
         self.max_bytes = max(posted, study.count_result_bytes(self._stage))
@@ -157,8 +158,11 @@ class StageSite:
                 "it is asked once the scheme changes, as with another `checkpoint`"
             )
         self._progress.note(describe_stages(self.study.job)[self._stage])
+        with self._progress.show_activity("loading the weights"):
+            # The warm-up takes the state out of this list, so that it can free it.
+            initial = [self._store.load()]
         with self._progress.show_activity("compiling"):
-            warm_up_stage(self.study.job, self._program, initial)
+            warm_up_stage(self.study.job, self._program, initial.pop)
 
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""

@@ -19,7 +19,6 @@ import jax.numpy as jnp
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
-from diamond.compiler.step.state import State
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -232,11 +231,6 @@ class StageStudy(BaseStudy):
             return []
         files = self.shards.name_files(self.list_unread(stage))
         return [f"of the pretrained weights, stage {stage} reads only {files}"]
-
-    def init(self, stage: int) -> State:
-        """Returns the initial state of a stage, and reads only its weights."""
-        key = jax.random.key(self.session.scheme.train.seed)
-        return self.get_program(stage).island.program.init(key)
 
     def list_model(self, stage: int) -> StageModel:
         """Returns a stage's share of the final model, without its optimizer."""

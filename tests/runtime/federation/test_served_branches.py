@@ -278,6 +278,7 @@ def test_a_kept_step_survives_a_kill_while_it_is_replaced(
     study.train()
     arguments = next(x for x in stores if x[1].path == study.site_dir(0))
     store, run = ModelStore(*arguments), arguments[1]
+    store.load()
     histories, state, model = (
         store.list_histories(),
         store.restore(4),

@@ -18,6 +18,7 @@ from diamond.runtime.federation.stages.study import plan_stages
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.saving.restore import ProgramPlace
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
 
@@ -44,7 +45,8 @@ def open_writer(root, scheme):
     own = open_own_data(hosted, 0, ReadOptions(root), None)
     study = plan_stages(hosted, root, run, own.assume_alike(hosted), print)
     run.write_inputs(study.session.inputs)
-    arrays = leaves.to_arrays(study.init(0)) | leaves.to_arrays(study.init(1))
+    places = (ProgramPlace(study.get_program(i).island.program) for i in (0, 1))
+    arrays = {k: x for p in places for k, x in leaves.to_arrays(p.init()).items()}
     layouts = study.list_model(0).trained | study.list_model(1).trained
     writer = ModelWriter(study)
 

@@ -1,0 +1,101 @@
+"""A site loads its frozen weights once, and all its states share them."""
+
+import re
+import shutil
+import threading
+from collections import Counter, defaultdict
+
+import jax
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.checkpoints import frozen, leaves
+from diamond.runtime.federation.base_copies import BaseCopy
+from diamond.runtime.federation.model_store import SiteStore
+from diamond.runtime.federation.parcel_protocol import OfferParcel
+from diamond.runtime.federation.site.copies.arrival import build_state
+from diamond.runtime.hub.pretrained import start
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.saving.run_store import open_store
+from tests.helpers.model_folders import write_chat_project
+from tests.helpers.studies import Consortium, kill
+
+SCHEME = """
+    model mlp { width = 6; layers = 1 }
+    data digits { batch = 4 }
+    train { adapt = lora(rank = 1); average = ema(decay = 0.9) }
+    mesh { site = 2 }
+    replicas over site { consistency = local(every = 2) }
+"""
+
+
+def open_site(folder):
+    session = open_session(load_text(SCHEME)[0], folder)
+    store = open_store(session, RunDirectory(folder), print)
+    site = SiteStore(store, session.program, session.scheme)
+    site.recover()
+    return site, session.program
+
+
+def assert_equal(*states):
+    np.testing.assert_equal(*(jax.device_get(leaves.to_arrays(x)) for x in states))
+
+
+def test_all_states_of_a_site_have_the_same_frozen_arrays(tmp_path):
+    def list_base(state):
+        parts = map(program.executables.frozen.split, (state.params, state.average))
+        return [id(x) for _, base in parts for x in jax.tree.leaves(base)]
+
+    site, program = open_site(tmp_path)
+    other = program.init(jax.random.key(1))._replace(step=np.array(4, np.int32))
+    first = site.load()
+    site.save(first._replace(step=np.array(2, np.int32)), "a")
+    offer = OfferParcel(
+        token=0, step=2, history="a", kept_step=None, replica=0, lacks=[]
+    )
+    for state in (site.restore(0), site.restore(2), build_state(program, 0, offer, [])):
+        assert list_base(state) == list_base(first) != []
+        assert_equal(state._replace(step=first.step), first)
+    # A checkpoint with other frozen weights keeps its own.
+    site.save(other, "a")
+    assert_equal(site.restore(4), other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "layout",
+    ["parallelism { pipeline(microbatches = 2) over site }", "replicas over site { }"],
+    ids=["stages", "replicas"],
+)
+def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch):
+    def count(owner, name, weigh=lambda *_: 1):
+        def call(*arguments, **options):
+            calls[threading.current_thread()][name] += weigh(*arguments)
+            return original(*arguments, **options)
+
+        original = getattr(owner, name)
+        monkeypatch.setattr(owner, name, call)
+
+    text = write_chat_project(tmp_path, "mesh { site = 2 }\n" + layout)
+    text = text.replace("train {", "train { checkpoint = 2;")
+    study = Consortium(tmp_path, re.sub(r"steps *= 2", "steps = 5", text), monkeypatch)
+    for site in ("site0", "site1"):
+        shutil.copytree(tmp_path / "base", tmp_path / site / "base")
+        shutil.copy(tmp_path / "c.jsonl", tmp_path / site)
+    calls = defaultdict(Counter)
+    # Each stage has one of the two matrices that span the vocabulary.
+    vocabulary = load_text(text)[0].model.vocabulary
+    count(start, "_load_sharded", lambda tensor, *_: vocabulary in tensor.shape)
+    count(frozen, "load", lambda _, targets: bool(targets))
+    count(BaseCopy, "check_weights")
+    study.sites[1].at[3] = kill
+    study.train()
+    del calls[threading.current_thread()]
+    once = 1 if "pipeline" in layout else 2
+    # The killed site takes the weights from its checkpoint, where they are quantized.
+    assert sorted(calls.values(), key=Counter.total) == [
+        Counter(_load_sharded=once, check_weights=1),
+        Counter(_load_sharded=once, check_weights=2, load=1),
+    ]
