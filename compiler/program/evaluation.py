@@ -33,7 +33,7 @@ def evaluate_examples(
     """
     data = {name: np.asarray(array) for name, array in data.items()}
     check_example_shapes(data, executables.batch_shapes, "the data to evaluate")
-    metrics = _measure_examples(task, executables, params, data)
+    metrics = measure_examples(task, executables, params, data)
     if executables.population is None:
         return report_metrics(task, metrics, data, parts)
     members = range(executables.population.size)
@@ -91,7 +91,7 @@ def check_example_shapes(
             )
 
 
-def _measure_examples(
+def measure_examples(
     task: Task, executables: Executables, params: Params, data: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Returns each metric per example, and any outputs of the model."""

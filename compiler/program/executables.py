@@ -24,7 +24,7 @@ from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.batches import find_local_rows, put_global_array
-from diamond.compiler.program.buffer_views import reshape_shards
+from diamond.compiler.program.buffer_views import assemble_local_shards, reshape_shards
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
@@ -53,7 +53,7 @@ class Executables:
         batch_shardings: Sharding of each array in a training batch.
         eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
-        measure_locally: `Task.measure` of NumPy parameters, on one device.
+        measure_locally: `Task.measure` of the result of `place_locally`, on one device.
         frozen: The parameters that no step changes, donates or copies.
         base: Their arrays, while `hold_base` keeps them.
         average: Maintains a running average of the parameters. None if not configured.
@@ -112,7 +112,9 @@ class Executables:
             out_shardings=replicated,
             compiler_options=get_compiler_options(mesh),
         )
-        self.measure_locally: Callable[[Params, Any], Metrics] = jax.jit(task.measure)
+        self.measure_locally: Callable[[Params, Any], Metrics] = jax.jit(
+            self._consolidation.accept_dims(task.measure)
+        )
         self._router = make_router(plan, task)
         self.population = find_population_axis(plan.axes)
 
@@ -327,10 +329,17 @@ class Executables:
         ranks = np.int32(0), np.zeros(axis.size, bool)
         return compile_traced(jitted.trace(shapes, *ranks), self._mesh)
 
-    def place_locally(self, params: Params, device: jax.Device | None) -> Params:
-        """Returns NumPy parameters in the form for many calls of `measure_locally`."""
-        # They would otherwise travel to the device again for every call.
-        return jax.device_put(params, device)
+    def place_locally(self, params: Params) -> Params:
+        """Returns the result of `consolidate` in the form for `measure_locally`."""
+
+        def place(x: jax.Array) -> jax.Array:
+            if x.is_fully_replicated:
+                return x.addressable_data(0)  # This is no copy.
+            return jax.device_put(
+                assemble_local_shards(x), x.addressable_shards[0].device
+            )
+
+        return jax.tree.map(place, params)
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""

@@ -201,7 +201,11 @@ def _count_at_site(context: StepContext, shapes: BatchShapes, count: CountFn) ->
     # With nothing sharded, each device computes what the one of a site would.
     arguments = add_shardings((model, batch), PartitionSpec(), context.mesh)
     measure = context.shard_map(task.measure, PartitionSpec(), PartitionSpec())
-    return count_bytes(model) + count(measure, arguments, PartitionSpec())
+    # A device evaluates its own frozen weights, unless it has only shards of them.
+    stored = sum(x.elements for x in list_stored_tensors(context.plan))
+    is_whole = stored == sum(x.elements for x in context.plan.tensors)
+    copied = _count_trained_bytes(context) if is_whole else count_bytes(model)
+    return copied + count(measure, arguments, PartitionSpec())
 
 
 def _trace_sharded_model(context: StepContext) -> Any:

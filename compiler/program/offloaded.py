@@ -22,6 +22,7 @@ from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
 from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
+from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
@@ -192,9 +193,9 @@ class StreamedExecutables(OffloadedExecutables):
         local = tuple(map(jax.jit, sections))
         self.measure_locally = partial(_measure, local, path, jax.device_put)
 
-    def place_locally(self, params: Params, device: jax.Device | None) -> Params:
+    def place_locally(self, params: Params) -> Params:
         """Leaves the parameters on the host, from where each layer comes in turn."""
-        return params
+        return jax.tree.map(assemble_local_shards, params)
 
     def _init_leaves(
         self, shardings: dict[int, Any], key: jax.Array

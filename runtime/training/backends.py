@@ -77,7 +77,9 @@ class MeshEngine(Backend):
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
         program, axis = self.core, self._find_equal_axis(state)
         if self._private_sites:
-            params = program.local_params(state, equal_axis=axis)
+            params = program.executables.consolidate(
+                state, keeps_dims=True, equal_axis=axis
+            )
             return self._private_sites(params, examples)
         axis = axis if self._peers.num_processes > 1 else None
         evaluate = partial(program.evaluate_parts, state, examples, equal_axis=axis)

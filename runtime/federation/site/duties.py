@@ -207,7 +207,7 @@ class SiteDuties(ReplicaDuties):
     def _evaluate(self, state: State, step: int) -> Message:
         """Shows the site's metrics, and returns their sums as far as they may leave."""
         program = self._program
-        params = program.local_params(state)
+        params = program.executables.consolidate(state, keeps_dims=True)
         sums = self._measure(params, *self._read_held_out())
         if metrics := average_sums(program.task, [sums]).overall:
             summary = format_metrics(metrics)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.program.evaluation import count_site_rows
+from diamond.compiler.program.evaluation import count_site_rows, measure_examples
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Auroc, BinaryCrossEntropy, CrossEntropy
@@ -145,19 +145,29 @@ def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
 def measure_rows(
     program: Program, params: Any, examples: Batch, rows: Integers
 ) -> Iterator[dict[str, Any]]:
-    """Yields the per-example metrics of some rows, for one chunk of them at a time."""
-    measure = program.executables.measure_locally
+    """Yields the per-example metrics of some rows, for one chunk of them at a time.
+
+    `params` is the result of `Executables.consolidate`, and stays on the devices.
+    """
+    executables = program.executables
+    # A sharded model may not fit one device, so all devices evaluate it. They cannot if
+    # some belong to other sites, which must not see these examples.
+    is_sharded = not all(x.is_fully_replicated for x in jax.tree.leaves(params))
+    if is_sharded and len(rows) and not program.mesh.is_multi_process:
+        own = {name: array[rows] for name, array in examples.items()}
+        yield measure_examples(program.task, executables, params, own)
+        return
     regime = find_regime(program.scheme.model)
     batch_size = count_site_rows(program.plan, program.task)
     if regime.step_reads_all_rows:
         batch_size = ROWS_WITHOUT_BATCH
     device = program.mesh.local_devices[0] if regime.is_on_host else None
-    params = program.executables.place_locally(params, device)
+    params = executables.place_locally(params) if len(rows) else None
     for start in range(0, len(rows), batch_size):
         chunk = rows[start : start + batch_size]
         batch = {name: array[chunk] for name, array in examples.items()}
         with jax.default_device(device):
-            measured = jax.device_get(measure(params, batch))
+            measured = jax.device_get(executables.measure_locally(params, batch))
         yield measured
 
 

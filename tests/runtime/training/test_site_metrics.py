@@ -43,14 +43,42 @@ def of_process(data, here):
     return dataclasses.replace(data, datasets=datasets)
 
 
-def test_a_site_sends_its_model_to_the_device_once_for_all_microbatches():
-    program, models = diamond.compile(load_text(TEXT)[0]), []
-    program.executables.measure_locally = lambda model, _: models.append(model) or {}
+LORA = TEXT.replace("{ }", "{ consistency = local(every = 2) }") + (
+    "train { adapt = lora(rank = 1) }"
+)
+
+
+@pytest.mark.filterwarnings("ignore:D153")
+def test_a_site_evaluates_its_frozen_weights_where_they_are():
+    def list_buffers(tree):
+        shards = (x.addressable_data(0) for x in jax.tree.leaves(tree))
+        return {x.unsafe_buffer_pointer() for x in shards}
+
+    scheme, models = load_text(LORA)[0], []
+    program, data = diamond.compile(scheme), of_process(diamond.open_data(scheme), [0])
+    state, measure = (
+        program.init(jax.random.key(0)),
+        program.executables.measure_locally,
+    )
+    program.executables.measure_locally = lambda *x: models.append(x[0]) or measure(*x)
+    with pytest.raises(Captured):
+        MeshEngine(program, data, Peers()).evaluate(state, data.held_out())
+    _, base = program.executables.frozen.split(state.params)
+    assert list_buffers(base) < list_buffers(models[0]) == list_buffers(models[1])
+
+
+def test_a_sharded_model_is_never_gathered_on_one_device():
+    text = TEXT.replace("site = 4", "site = 2; chip = 2")
+    scheme, _ = load_text(text + "parallelism { zero(stage = 3) over chip }")
+    program, examples = diamond.compile(scheme), diamond.open_data(scheme).held_out()
+    state, rows = program.init(jax.random.key(0)), np.arange(3, 40)
+    del program.executables.measure_locally
+    params = program.executables.consolidate(state, keeps_dims=True)
     measure = make_site_measure(program, None)
-    measure({"w": np.ones(3, np.float32)}, {"x": np.zeros(16)}, np.arange(16))
-    first, second = (model["w"] for model in models)
-    assert isinstance(first, jax.Array)
-    assert first is second
+    _, expected = program.evaluate_parts(state, examples, [rows])
+    total = measure(params, examples, rows).totals["loss"]
+    assert total / 37 == pytest.approx(expected["loss"], rel=1e-5)
+    assert measure(params, examples, rows[:0]).totals == {}
 
 
 def test_sites_evaluated_apart():
