@@ -155,12 +155,15 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 @contextlib.contextmanager
-def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
+def explain_out_of_memory(
+    get_plan: "Callable[[], Plan]", *, is_stage: bool = False
+) -> Iterator[None]:
     """Adds a per-device memory breakdown to out-of-memory errors from the block.
 
     Args:
         get_plan: Returns the compiler's plan, which holds the memory estimates. Only
             called if memory runs out.
+        is_stage: Whether that is the plan of one stage, which has a host of its own.
 
     Raises:
         RunError: In place of any exception that satisfies `is_out_of_memory`.
@@ -177,8 +180,15 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "planned memory per device, excluding a step's temporary buffers:",
         ]
-        for usage in get_plan().memory:
+        for usage in (plan := get_plan()).memory:
             lines.append(f"  {usage.name}: {format_bytes(usage.bytes)}")
+        if plan.remat != "block":
+            lines.append("a transformer's activations shrink with `remat = block`")
+        frozen_types = {x.dtype for x in plan.tensors if not x.is_updated}
+        if frozen_types and "uint8" not in frozen_types:  # That is a quantized kernel.
+            lines.append("frozen weights shrink with `lora(base = nf4)`, in a new run")
+        if is_stage:
+            lines.append("`blocks` in `pipeline` can give this stage fewer blocks")
         raise _OutOfMemoryError("\n".join(lines)) from error
 
 

@@ -45,7 +45,7 @@ from diamond.runtime.assembly.pretrained import check_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.data import Batch
 from diamond.runtime.devices import claim_gpu_memory, limit_kept_memory, prepare_devices
-from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.failures import explain_out_of_memory, wrap_value_errors
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.profiler import Profiler
@@ -131,16 +131,18 @@ def run_member(
     )
     profiler.subdirectory = f"member-{os.getpid()}"
     if not isinstance(job, StageJob):
-        compile_member(job, devices, profiler)(job, watch(link))
+        with explain_out_of_memory(lambda: session.plan):
+            compile_member(job, devices, profiler)(job, watch(link))
         return
     host = stages.ask_for_host(link)
     profiler.subdirectory = job.hosted.label(host).replace(" ", "-")
     program = job.make_program(devices, host % len(job.parts))
-    stages.warm_up_stage(job, program)
-    inbox = ReadAheadLink(link)
-    duties = partial(SharedStageDuties, job, program)
-    member = stages.make_stage_member(job, host, duties, profiler)
-    member.run(watch(inbox), inbox.has_message)
+    with explain_out_of_memory(lambda: program.island.program.plan, is_stage=True):
+        stages.warm_up_stage(job, program)
+        inbox = ReadAheadLink(link)
+        duties = partial(SharedStageDuties, job, program)
+        member = stages.make_stage_member(job, host, duties, profiler)
+        member.run(watch(inbox), inbox.has_message)
 
 
 def compile_member(

@@ -128,6 +128,11 @@ def join(
     checkpoint that the site lacks, or if a `quorum` of other sites has gone on without
     it.
 
+    A site reserves 90 % of the memory of its GPU. If the coordinator's address is a
+    loopback address, it takes memory only as needed, so that several sites can share a
+    GPU. For a large model, give each site on a machine its own GPU with
+    `CUDA_VISIBLE_DEVICES`, and set `XLA_PYTHON_CLIENT_PREALLOCATE=true`.
+
     So that a restart compiles nothing, `join` keeps its compiled steps in
     `~/.cache/diamondc/compiled` until the run has ended.
 
@@ -205,7 +210,7 @@ def join(
         branch_from=branch_from,
         profiles=profile,
     )
-    claim_gpu_memory()
+    _claim_memory(parse_address(invited.address).is_loopback)
     progress = open_progress(sys.stderr)
     # The other sites go on without this one, and it catches up when it returns. So a
     # stop signal ends it at once, without a checkpoint.
@@ -220,6 +225,15 @@ def join(
         return
     print_note(f"up to {format_bytes(num_bytes)} have left this site during the run")
     print_result(name, result, {}, output_format)
+
+
+def _claim_memory(is_local: bool) -> None:
+    """Reserves a GPU's memory, unless the coordinator's address `is_local`."""
+    claim_gpu_memory()
+    # Only sites on this machine can reach such an address, and they may share a GPU.
+    # Memory that is taken piece by piece fragments, so other sites take theirs at once.
+    if is_local:
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
 
 
 def _ask(earlier_how: str | None) -> str:

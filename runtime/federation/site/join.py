@@ -15,6 +15,7 @@ A site that is a stage of a pipeline trains as `site/stage.py` describes.
 import contextlib
 import random
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -302,12 +303,15 @@ class ReplicaSite:
             study, site, self._models, state.progress, batches, keep
         )
         state.stack.callback(self._duties.close)
-        with state.progress.show_activity("loading the weights"):
-            self._models.load()
-        with state.progress.show_activity("compiling"):
+
+        def warm_up(take_state: Callable[[], object]) -> None:
+            take_state()  # An island makes its own, and two states may not fit.
             warm_up_island(study.island, self._duties.trial_batch)
+
+        state.start_up(study.island.program, self._models.load, warm_up, is_stage=False)
         if not start.step:
-            self._duties.show_start()
+            with explain_out_of_memory(lambda: study.session.plan):
+                self._duties.show_start()
         # This limits the size of incoming messages. The largest is the result of an
         # exchange with a sparse codec, such as top-k, which has indices and values from
         # every site. The bound can be generous, since it only keeps a coordinator from

@@ -158,11 +158,8 @@ class StageSite:
                 "it is asked once the scheme changes, as with another `checkpoint`"
             )
         self._progress.note(describe_stages(self.study.job)[self._stage])
-        with self._progress.show_activity("loading the weights"):
-            # The warm-up takes the state out of this list, so that it can free it.
-            initial = [self._store.load()]
-        with self._progress.show_activity("compiling"):
-            warm_up_stage(self.study.job, self._program, initial.pop)
+        warm_up = partial(warm_up_stage, study.job, self._program)
+        state.start_up(self._own, self._store.load, warm_up, is_stage=True)
 
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""
@@ -208,7 +205,7 @@ class StageSite:
         try:
             with (
                 leaving.defer_signals(study.session.scheme),
-                explain_out_of_memory(lambda: self._own.plan),
+                explain_out_of_memory(lambda: self._own.plan, is_stage=True),
             ):
                 while True:
                     member.run(watched, link.has_message)

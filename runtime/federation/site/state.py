@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.branches import check_origin
 from diamond.runtime.federation.disclosure import AnyPreview
@@ -149,6 +151,28 @@ class SiteState:
         return BaseCopy(
             scheme, self.options.root, self.run, self._offer.base, self.progress.note
         )
+
+    def start_up(
+        self,
+        program: Program,
+        load: Callable[[], State],
+        warm_up: Callable[[Callable[[], State]], None],
+        *,
+        is_stage: bool,
+    ) -> None:
+        """Names the site's devices, loads its initial state and compiles its steps.
+
+        `warm_up` gets a function that hands the state over, so that it can free it.
+        """
+        devices = program.mesh.local_devices
+        kind = devices[0].device_kind
+        self.progress.note(f"this site computes on {len(devices)} x {kind}")
+        activity = "loading weights" if program.task.load_weights else "initializing"
+        with explain_out_of_memory(lambda: program.plan, is_stage=is_stage):
+            with self.progress.show_activity(activity):
+                initial = [load()]
+            with self.progress.show_activity("compiling"):
+                warm_up(initial.pop)
 
     def _find_pending_branch(self) -> Path | None:
         """Returns the checkpoint to branch from, unless the site has its own by now."""
