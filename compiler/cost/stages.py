@@ -50,6 +50,7 @@ class StageTimes(NamedTuple):
             the first of those stages, and their gradients from the others.
         round: The stage's exchange with its replicas, if every step has one.
         waits_for_round: Whether the next step needs the result of that exchange.
+        max_under_way: How many microbatches may wait for their backward pass.
     """
 
     forward: float
@@ -61,6 +62,7 @@ class StageTimes(NamedTuple):
     shared: Transfer | None = None
     round: Transfer | None = None
     waits_for_round: bool = True
+    max_under_way: float = math.inf
 
 
 def simulate_step(stages: Sequence[StageTimes], num_microbatches: int) -> float:
@@ -134,9 +136,8 @@ class _Simulation:
         was_forward = False
         while num_done < self._num_microbatches:
             can_answer = num_begun > num_done and (is_last or unread["gradients"])
-            can_begin = num_begun < self._num_microbatches and (
-                is_first or unread["activations"]
-            )
+            limit = min(self._num_microbatches, num_done + stage.max_under_way)
+            can_begin = num_begun < limit and (is_first or unread["activations"])
             if can_begin and not (can_answer and was_forward):
                 unread["activations"] -= not is_first
                 if not is_last:

@@ -74,7 +74,8 @@ class Consolidation:
             mark_shared(frozen)  # The result has the state's own arrays.
         elif frozen is not None:
             # They may have diverged before they were frozen, in a state of the user's.
-            if not all(jax.tree.leaves(self._are_equal(frozen))):
+            is_alone = all(self._context.plan.axis_sizes[axis] == 1 for axis in axes)
+            if not is_alone and not all(jax.tree.leaves(self._are_equal(frozen))):
                 frozen = self._average_frozen(frozen)
             elif keeps_dims:
                 frozen = jax.tree.map(self._view, frozen)

@@ -103,16 +103,25 @@ class StageFunction:
             self.sections.block, static_argnums=static, inline=True
         )
 
-    def __call__(self, part: StagePart, layers: Params, x: Tree, batch: Batch) -> Any:
+    def __call__(
+        self,
+        part: StagePart,
+        layers: Params,
+        x: Tree,
+        batch: Batch,
+        between: Callable[[Tree], Tree] = lambda x: x,
+    ) -> Any:
         """Returns the next stage's input, or the function's result at the last stage.
 
         `layers` has the stage's parameters and the model's variables. `x` lists the
         arrays that enter the stage's first block, and is None at the first stage.
+        `between` is applied to them between any two of the stage's blocks.
         """
         others = drop_blocks(lift_blocks(layers, self.path))
         if part.is_first:
             x = self.sections.embed(others, None, batch)
         for index in part.blocks:
+            x = x if index == part.blocks.start else between(x)
             apply = functools.partial(self.apply_block, layers, index, batch=batch)
             x = checkpoint_block(apply, self._remat)(x)
         return self.sections.head(others, x, batch) if part.is_last else x

@@ -2,8 +2,11 @@
 
 A stage always holds its state and the sums of its gradients. Beside those, each of its
 programs allocates temporaries, which are estimated from the program's trace, or taken
-from XLA's compiler. A microbatch that waits for its backward pass takes no memory on a
-device, so the peak does not depend on the links. `timing.py` turns the work into times.
+from XLA's compiler. An evaluation has no sums, but may hold the mean of the replicas'
+trained parameters in their place.
+
+A microbatch that waits for its backward pass takes no memory on a device, so the peak
+does not depend on the links. `timing.py` turns the work into times.
 """
 
 from collections import Counter
@@ -39,9 +42,10 @@ from diamond.compiler.program import peak_memory
 from diamond.compiler.program.estimation.count_work import count_work
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.compiler.program.executables import add_shardings
+from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.lower import Lowering
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.task import BatchShapes, Task, resize_batch
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 
 
@@ -53,13 +57,15 @@ class StageEstimate(NamedTuple):
         plan: The sharding of its parameters, their exchanges, and its state's memory.
         programs: For `forward`, `backward` and `update`, the work of one call, and its
             collectives within the stage. The last stage has no `forward`.
-        temporaries: The bytes that each program allocates on a device. If they are
-            compiled, `reduce` and `update` have an entry each.
+        temporaries: The bytes that each program allocates on a device, and those of
+            `evaluate`. If they are compiled, `reduce` and `update` have an entry each.
         sums: The bytes of the sums of the gradients on a device.
         activations: The shapes of a microbatch's message to the next stage.
         gradients: The shapes of its answer to the previous stage.
         shared: The bytes that it sends in a step for parameters that others train too.
         start: The peak of its initialization, or 0 unless that has been compiled.
+        kept: The bytes of the blocks' inputs that a device leaves on the host between
+            the passes of one microbatch. The temporaries of both passes include them.
     """
 
     part: StagePart
@@ -71,6 +77,7 @@ class StageEstimate(NamedTuple):
     gradients: list[Any]
     shared: int = 0
     start: int = 0
+    kept: int = 0
 
     def plan_program(self, name: str) -> Plan:
         """Returns a plan for the cost model, whose step is one call of a program."""
@@ -186,12 +193,16 @@ class _StageTracer:
         inputs = [] if part.is_first else sent
         where = (state.params, state.variables), batches, index, inputs
         answers = [] if part.is_last else answer
-        self._passes = {
-            "backward": _Call(passes.backward, (self._sums, *where, answers))
-        }
+        self._passes, kept = {}, []
         if not part.is_last:
-            self._passes["forward"] = _Call(passes.forward, where)
+            self._passes["forward"] = forward = _Call(passes.forward, where)
+            _, kept = jax.eval_shape(forward.function, *where)
+        kept = add_shardings(kept, specs.metrics, mesh)
+        arguments = self._sums, *where, kept, answers
+        self._passes["backward"] = _Call(passes.backward, arguments)
+        self._kept_bytes = count_shard_bytes(kept)
         self._state = state
+        self._evaluation = self._plan_evaluation(batch_shapes)
         # The mesh has the devices of all replicas, each of which sends its own part.
         self._messages = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(
@@ -212,26 +223,39 @@ class _StageTracer:
             programs[name] = work, count_traffic(plan, jaxpr)
             if name == "update" and counts_coding and self._busiest:
                 jaxpr = _trace(self._join_update(self._busiest))
-            temporaries[name] = estimate_peak_bytes(jaxpr, [])
+            kept = self._kept_bytes if name in self._passes else 0
+            temporaries[name] = estimate_peak_bytes(jaxpr, []) + kept
+        temporaries["evaluate"] = estimate_peak_bytes(_trace(self._evaluation), [])
         summed = self._context.frozen.drop_gradients(to_shapes(self.passes.summed))
         sums = count_bytes(summed)
-        sent, answer = self._messages
-        return StageEstimate(
-            self._part, plan, programs, temporaries, sums, sent, answer
-        )
+        fields = self._part, plan, programs, temporaries, sums, *self._messages
+        return StageEstimate(*fields)._replace(kept=self._kept_bytes)
 
     def compile(self, estimate: StageEstimate) -> StageEstimate:
         """Returns an estimate whose memory is that which XLA's compiler allocates."""
         context, temporaries = self._context, {}
         reduce, update = self._list_updates(self._busiest)
         calls = self._passes | {"reduce": reduce, "update": update}
+        calls["evaluate"] = self._evaluation
         for name, (function, arguments) in calls.items():
-            donated = () if name == "forward" else (0,)
+            donated = () if name in ("forward", "evaluate") else (0,)
             traced = jax.jit(function, donate_argnums=donated).trace(*arguments)
             compiled = compile_traced(traced, context.mesh)
             temporaries[name] = peak_memory.count_allocated_bytes(compiled, context)
+        temporaries["backward"] += self._kept_bytes  # XLA counts them as arguments.
         [start] = peak_memory.compile_start(context).values()
         return estimate._replace(temporaries=temporaries, start=start)
+
+    def _plan_evaluation(self, batch_shapes: BatchShapes) -> _Call:
+        """Returns the call for one microbatch of held-out examples."""
+        context, passes = self._context, self.passes
+        specs, mesh = context.specs, context.mesh
+        params = add_shardings(context.task.abstract_params(), specs.one_replica, mesh)
+        rows = dict(resize_batch(batch_shapes, context.plan.accumulate, 1))
+        rows = add_shardings(rows, specs.for_evaluation(rows), mesh)
+        inputs = jax.eval_shape(passes.make_held_out_message, rows)
+        inputs = add_shardings(inputs, specs.metrics, mesh)
+        return _Call(passes.measure, ((params, self._state.variables), rows, inputs))
 
     def _list_updates(self, due: DueExchanges) -> tuple[_Call, _Call]:
         """Returns the calls of `make_reduce` and of `make_update`."""

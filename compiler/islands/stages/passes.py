@@ -5,9 +5,13 @@
                 gradients, and encodes the gradient of its input
     measure     is `forward` for held-out examples, whose metrics the last stage returns
 
-Between its two passes, a microbatch therefore takes no memory on a device. The host
-keeps just the message, which is small if it is coded. The arithmetic is that of
-`parallelism/pipeline.py`, so the results equal those of the mesh engine.
+Under `remat`, the backward pass computes one block at a time again, from that block's
+input. `forward` therefore also returns those inputs, which are *kept*. Without them,
+`backward` would have to compute the stage once more just to find them.
+
+Between its two passes, a microbatch takes no memory on a device. The host has its
+message and the kept inputs. The arithmetic is that of `parallelism/pipeline.py`, so the
+results equal those of the mesh engine.
 
 A message lists the arrays that pass between two blocks. Each has a leading dim for
 every mesh axis that splits examples or tokens, so what several devices hold alike, as
@@ -44,6 +48,23 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 
 Tree = Any
 Message = list[Any]  # It is empty where a stage has no neighbor.
+# The host's memory that kept inputs may take even where fewer would keep a stage busy.
+_KEPT_BYTES = 2 * 2**30
+
+
+def limit_under_way(kept_bytes: int, num_stages: int) -> int:
+    """Returns how many microbatches may wait for their backward pass at a stage.
+
+    Without a limit, a stage before a slow link would run ahead by a whole step, and
+    fill its host's memory with the `kept_bytes` of each microbatch.
+
+    Example:
+        >>> limit_under_way(2**30, num_stages=3), limit_under_way(2**20, num_stages=3)
+        (9, 2048)
+    """
+    # A microbatch is at a device, on an uplink or on a downlink, so three for each
+    # stage keep all of those busy. Only small ones need more, to cover the latency.
+    return max(3 * num_stages, _KEPT_BYTES // max(kept_bytes, 1))
 
 
 class Sums(NamedTuple):
@@ -104,7 +125,12 @@ class StagePasses:
         assert model.loss is not None
         loss = make_section_loss(model.loss, task, plan.accumulate)
         path = task.block_use.path
-        self._train = StageFunction(loss, shapes, hosted.scheme, path)
+        scheme = hosted.scheme
+        self._keeps_inputs = scheme.train.remat != "none" and not part.is_last
+        if self._keeps_inputs:
+            # Whatever else a block saved would take a third pass to compute.
+            scheme = replace(scheme, train=replace(scheme.train, remat="full"))
+        self._train = StageFunction(loss, shapes, scheme, path)
         measure = make_device_measure(context._replace(task=task))
         self._measure = StageFunction(measure, shapes, hosted.scheme, path)
 
@@ -144,8 +170,19 @@ class StagePasses:
         specs = context.specs
         return context.shard_map(body, (specs.per_device,), specs.metrics)(batches)
 
+    def make_held_out_message(self, batch: Batch) -> Any:
+        """Returns zeros in place of the message that `measure` takes."""
+
+        def body(batch: Batch) -> Message:
+            x = None if self._part.is_first else self._measure.trace_input(batch)
+            return self._encode(make_zeros(x), is_exact=True)
+
+        specs = self._context.specs
+        in_specs = (specs.for_evaluation(batch),)
+        return self._context.shard_map(body, in_specs, specs.metrics)(batch)
+
     def forward(self, model: Any, batches: Batch, index: Any, inputs: Message) -> Any:
-        """Returns the message for the next stage.
+        """Returns the message for the next stage, and the inputs to keep.
 
         Args:
             model: The `params` and the `variables` of the state.
@@ -154,11 +191,17 @@ class StagePasses:
             inputs: The message of the previous stage.
         """
 
-        def body(model: Any, batches: Batch, index: Any, inputs: Message) -> Message:
+        def body(model: Any, batches: Batch, index: Any, inputs: Message) -> Any:
             params, variables, batch = self._read(model, batches, index)
             x = self._decode(inputs, self._train.trace_input(batch))
-            y = self._train(self._part, join_trees(params, variables), x, batch)
-            return self._encode(y)
+            kept = []
+
+            def keep(x: Tree) -> Tree:
+                kept.append(add_dims(x, len(specs.metrics)))
+                return x
+
+            y = self._train(self._part, join_trees(params, variables), x, batch, keep)
+            return self._encode(y), kept if self._keeps_inputs else []
 
         specs = self._context.specs
         run = self._context.shard_map(body, self._list_in_specs(), specs.metrics)
@@ -171,23 +214,29 @@ class StagePasses:
         batches: Batch,
         index: Any,
         inputs: Message,
+        kept: list[Tree],
         gradients: Message,
     ) -> Any:
         """Returns the new sums, and the message for the previous stage.
 
-        `gradients` is the next stage's answer to `forward` of the same arguments.
+        `kept` comes from `forward` of the same arguments, and `gradients` is the next
+        stage's answer to that.
         """
         context, part = self._context, self._part
         num_axes = len(context.plan.axes)
 
         def body(sums: Sums, gradients: Message, *arguments: Any) -> Any:
-            *where, inputs = arguments
+            *where, inputs, kept = arguments
             params, variables, batch = self._read(*where)
             like = self._train.trace_input(batch)
+            kept = drop_dims(kept, len(context.specs.metrics))
+
+            def recall(x: Tree) -> Tree:
+                return jax.tree.map(_recall, x, kept.pop(0)) if kept else x
 
             def run(params: Params, x: Tree) -> Any:
                 layers = join_trees(self.model.stop_frozen(params), variables)
-                y = self._train(part, layers, x, batch)
+                y = self._train(part, layers, x, batch, recall)
                 return y["loss"] if part.is_last else y
 
             y, pull_back = jax.vjp(run, params, self._decode(inputs, like))
@@ -206,16 +255,23 @@ class StagePasses:
             return add_dims(sums, num_axes), self._encode(dx, is_gradient=True)
 
         both = context.specs.per_device, context.specs.metrics
-        run = context.shard_map(body, (*both, *self._list_in_specs()), both)
-        return run(sums, gradients, model, batches, index, inputs)
+        in_specs = *both, *self._list_in_specs(), context.specs.metrics
+        run = context.shard_map(body, in_specs, both)
+        return run(sums, gradients, model, batches, index, inputs, kept)
 
     def measure(self, model: Any, batch: Batch, inputs: Message) -> Any:
         """Returns the next stage's message, or at the last stage the metrics by row.
 
         The message takes no codec. As on the mesh engine, the metrics are thus those of
-        the model that `export` writes. The parameters in `model` have no replica dims.
+        the model that `export` writes. The parameters in `model` are one replica's.
+        They may have replica dims of size 1, since dropping those outside would copy.
         """
         context, part = self._context, self._part
+        shapes = context.task.abstract_params()
+        model = (
+            jax.tree.map(lambda x, y: x.reshape(y.shape), model[0], shapes),
+            model[1],
+        )
 
         def body(model: Any, batch: Batch, inputs: Message) -> Any:
             params, variables = model
@@ -284,6 +340,15 @@ class StagePasses:
     def _trim(self, x: jax.Array) -> jax.Array:
         """Cuts off the zeros with which a bottleneck's narrow tensor is padded."""
         return x[..., : self._bottleneck.width] if self._bottleneck else x
+
+
+@jax.custom_jvp
+def _recall(x: jax.Array, kept: jax.Array) -> jax.Array:
+    """Returns the kept value of `x`, which is thus differentiated but not computed."""
+    return kept
+
+
+_recall.defjvp(lambda values, tangents: (values[1], tangents[0]))
 
 
 def _find_activations(arrays: Tree) -> list[int]:

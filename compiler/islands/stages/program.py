@@ -31,6 +31,7 @@ from diamond.compiler.islands.stages.update import (
     make_reduce,
     make_update,
 )
+from diamond.compiler.offload.turns import DEVICE, HOST, move_tree
 from diamond.compiler.passes.run_passes import WholeModel
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
@@ -110,9 +111,7 @@ class StageProgram:
     Attributes:
         island: Initializes and describes the stage's state.
         passes: The uncompiled passes.
-        forward: `StagePasses.forward`, compiled.
-        backward: Likewise. It donates the sums.
-        measure: Likewise.
+        measure: `StagePasses.measure`, compiled.
     """
 
     def __init__(
@@ -136,9 +135,9 @@ class StageProgram:
         jit = partial(jax.jit, compiler_options=get_compiler_options(context.mesh))
         self.make_sums = jit(passes.make_sums)
         self.measure = jit(passes.measure)
-        self.forward = compile_on_call(jax.jit(passes.forward), context.mesh)
+        self._forward = compile_on_call(jax.jit(passes.forward), context.mesh)
         backward = jax.jit(passes.backward, donate_argnums=0)
-        self.backward = compile_on_call(backward, context.mesh)
+        self._backward = compile_on_call(backward, context.mesh)
         self._split: dict[Any, SplitJaxpr] = {}
         self._arguments = hosted, task, batch_shapes, devices
         self._smaller: dict[Any, StageProgram] = {}
@@ -170,6 +169,17 @@ class StageProgram:
         """
         arrays = dict(self.island.program.shard(batch))
         return self._split_batch(arrays, rank, communicate)
+
+    def forward(self, *arguments: Any) -> Any:
+        """Runs `StagePasses.forward`, and moves the kept inputs to the host."""
+        sent, kept = self._forward(*arguments)
+        # The copy must have ended before the next pass asks for the device's memory.
+        return sent, jax.block_until_ready(move_tree(kept, HOST))
+
+    def backward(self, *arguments: Any) -> Any:
+        """Fetches the kept inputs for `StagePasses.backward`. It donates the sums."""
+        *others, kept, gradients = arguments
+        return self._backward(*others, move_tree(kept, DEVICE), gradients)
 
     def reduce(
         self,
@@ -234,11 +244,12 @@ class StageProgram:
         shapes = jax.eval_shape(self.passes.make_messages, batches)
         sent, answer = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), shapes)
         inputs = [] if self.part.is_first else sent
-        if not self.part.is_last:
-            self.forward(*where, inputs)
+        kept = [] if self.part.is_last else self.forward(*where, inputs)[1]
         answer = [] if self.part.is_last else answer
-        jax.block_until_ready(self.backward(self.make_sums(), *where, inputs, answer))
-        del where
+        jax.block_until_ready(
+            self.backward(self.make_sums(), *where, inputs, kept, answer)
+        )
+        del where, kept
         for due in list_step_variants(self._context.plan):
             state, gradients, square = self.reduce(
                 state, self.make_sums(), 0, communicate, due

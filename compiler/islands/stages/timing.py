@@ -29,6 +29,7 @@ from diamond.compiler.cost.stages import StageTimes, Transfer, simulate_step
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.cost.transfers import find_host_bandwidth
 from diamond.compiler.islands.stages.estimates import StageEstimate
+from diamond.compiler.islands.stages.passes import limit_under_way
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.plan.transports import FRAME_RATIO
@@ -156,8 +157,8 @@ def _time_stage(
         for axis in plan.axes[1:]:
             rates = plan.iter_strategy_rates(axis)
             seconds += estimate_link_seconds(plan, axis, rates, machine, "mesh")
-        # The device waits while the host fetches the message.
-        seconds += count_bytes(arrays) / find_host_bandwidth(machine)
+        # The device waits while the host fetches the message, and for kept inputs.
+        seconds += (count_bytes(arrays) + stage.kept) / find_host_bandwidth(machine)
         return seconds - estimate_update_seconds(plan, machine)
 
     update = estimate_step_time(stage.plan_program("update"), machine, "actors")
@@ -170,6 +171,7 @@ def _time_stage(
         time_pass("forward", stage.activations),
         time_pass("backward", stage.gradients),
         update.seconds - update.exposed.get(stage.plan.axes[0].name, 0.0),
+        max_under_way=limit_under_way(stage.kept, hosted.axis.size),
         **transfers,
     )
 

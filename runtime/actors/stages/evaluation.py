@@ -58,7 +58,7 @@ def _average_replicas(host: StageDuties, state: State) -> Params | None:
     first, *others = range(
         mailbox.host % len(job.parts), job.hosted.num_hosts, len(job.parts)
     )
-    params = executables.consolidate(state._replace(variables=None))
+    params = executables.consolidate(state._replace(variables=None), keeps_dims=True)
     if job.hosted.quorum:
         return params
     # Before the first step, all replicas are equal, so none has to send its parameters.
@@ -70,7 +70,9 @@ def _average_replicas(host: StageDuties, state: State) -> Params | None:
         mailbox.post([first], REPLICA, leaves)
         return None
     replicas = [leaves, *(mailbox.take(other, REPLICA).arrays for other in others)]
-    means = jax.device_put(take_means(replicas), [x.sharding for x in leaves])
+    means, shardings = take_means(replicas), [x.sharding for x in leaves]
+    del params, trained, leaves, replicas  # The devices have room for only one copy.
+    means = jax.device_put(means, shardings)
     return executables.frozen.join(jax.tree.unflatten(treedef, means), frozen)
 
 

@@ -28,7 +28,8 @@ from diamond.compiler.islands.island import PendingStep, StartedUpdate
 from diamond.compiler.islands.provisional import ProvisionalStates
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.islands.stages.groups import GroupCalls
-from diamond.compiler.islands.stages.passes import Sums
+from diamond.compiler.islands.stages.passes import Sums, limit_under_way
+from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Metrics
 from diamond.runtime.actors.job import read_loss
@@ -220,6 +221,7 @@ class StageStepper:
         model, sums = (self.state.params, self.state.variables), program.make_sums()
         under_way: deque[Any] = deque()  # inputs that wait for their backward pass
         num_begun = num_done = 0
+        limit = self._num_microbatches
         was_forward = False
         forward = backward = None  # the next posts for a pass, once they have come
         while num_done < self._num_microbatches:
@@ -229,22 +231,27 @@ class StageStepper:
                 forward = forward or mail.poll(before, ACTIVATIONS)
             backward = backward or mail.poll(after, GRADIENTS)
             can_answer = under_way and (part.is_last or backward)
-            can_begin = is_left and (part.is_first or forward)
+            can_begin = (
+                is_left and len(under_way) < limit and (part.is_first or forward)
+            )
             # If both are possible, they alternate. That loads the link evenly, and
             # keeps as many microbatches under way as the round trip has called for.
             if can_begin and not (can_answer and was_forward):
                 inputs, forward = [*forward.arrays] if forward else [], None
+                kept = []
                 if not part.is_last:
-                    sent = program.forward(model, batches, np.int32(num_begun), inputs)
+                    index = np.int32(num_begun)
+                    sent, kept = program.forward(model, batches, index, inputs)
                     mail.post([after], ACTIVATIONS, sent)
-                under_way.append(inputs)
+                under_way.append((inputs, kept))
+                limit = limit_under_way(count_shard_bytes(kept), len(self._hosts))
                 num_begun, was_forward = num_begun + 1, True
                 if num_begun == self._num_microbatches:
                     # The first stage sends no gradients, so its link is now idle.
                     self.duties.read_ahead()
             elif can_answer:
                 answer, backward = [*backward.arrays] if backward else [], None
-                where = model, batches, np.int32(num_done), under_way.popleft()
+                where = model, batches, np.int32(num_done), *under_way.popleft()
                 sums, sent = program.backward(sums, *where, answer)
                 jax.block_until_ready(sums.loss)  # The next choice needs the real time.
                 mail.post([] if part.is_first else [before], GRADIENTS, sent)
