@@ -70,7 +70,7 @@ $(VENV)/torch-%: .ci/torch.lock $(STAMP)
 	@echo "installing PyTorch and transformers into $@"
 	@rm -rf $@ $@.partial
 	@$(PIP) install --quiet --no-compile -c requirements.lock -c .ci/torch.lock \
-	  --target $@.partial torch==$* transformers peft $(TIMM)
+	  --target $@.partial torch==$* transformers peft bitsandbytes $(TIMM)
 	@$(PIP) install --quiet --no-compile -c .ci/torch.lock --target $@.partial --no-deps trl
 	@mv $@.partial $@
 

@@ -2,7 +2,6 @@
 
 import copy
 import json
-from pathlib import Path
 
 import jax
 import numpy as np
@@ -158,33 +157,3 @@ def test_a_model_with_a_state_is_not_packed(tmp_path):
     assert "cannot keep the documents of a row apart" in convert(tmp_path)
     about = json.loads((tmp_path / "base/preprocessing.json").read_text())
     assert about["text"] == {"length": 12}
-
-
-def test_quantized_weights_are_refused_with_a_way_out_that_works(tmp_path):
-    from safetensors.torch import load_file, save_file
-
-    save(
-        make_mixture(
-            "GptOss", hidden_size=32, intermediate_size=32, num_hidden_layers=1
-        ),
-        tmp_path,
-    )
-    folder = tmp_path / "theirs"
-    tensors = load_file(folder / "model.safetensors")
-    for name in [name for name in tensors if name.endswith("_proj")]:
-        # MXFP4 has 32 values in a block of 16 bytes, which share a power of two.
-        shape = 8, tensors.pop(name).shape[2], 1
-        tensors[f"{name}_blocks"] = torch.randint(256, (*shape, 16), dtype=torch.uint8)
-        tensors[f"{name}_scales"] = torch.full(shape, 122, dtype=torch.uint8)
-    save_file(tensors, folder / "model.safetensors")
-    config = json.loads((folder / "config.json").read_text())
-    config["quantization_config"] = {"quant_method": "mxfp4"}
-    Path(folder, "config.json").write_text(json.dumps(config))
-    with pytest.raises(SetupError, match=r"Mxfp4Config\(dequantize=True\)"):
-        convert(tmp_path)
-    settings = hf.Mxfp4Config(dequantize=True)
-    save(
-        hf.AutoModelForCausalLM.from_pretrained(folder, quantization_config=settings),
-        tmp_path / "floats",
-    )
-    assert "warning" not in convert(tmp_path / "floats")

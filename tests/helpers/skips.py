@@ -17,6 +17,7 @@ EXPECTED = (
     "needs torch",
     "needs transformers",
     "needs peft",
+    "needs bitsandbytes",
     "needs timm",
     "needs Ray",
     "needs XLA's compilers",

@@ -9,6 +9,8 @@ from diamond.dsl.vocabulary.base.arguments import Term, arg
 # This is the format of `graph.json` and `preprocessing.json`. Format 2 names the
 # model's blocks. A folder of format 1 is read as a model without blocks.
 FORMAT = 2
+# `preprocessing.json` has this format instead if some of the weights are quantized.
+QUANTIZED_FORMAT = 3
 GRAPH_FILE = "graph.json"
 PREPROCESSING_FILE = "preprocessing.json"
 REQUIRED_FILES = (GRAPH_FILE, PREPROCESSING_FILE, "model.safetensors")

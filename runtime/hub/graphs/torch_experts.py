@@ -23,9 +23,6 @@ _LIBRARY.define(
     "expert_linear(Tensor x, Tensor experts, Tensor weight, Tensor? bias, "
     "bool inputs_first) -> Tensor"
 )
-# These are the classes with which `transformers` converts a quantized model back to
-# floats as it loads it. gpt-oss and DeepSeek V3 are published only in these two forms.
-_DEQUANTIZERS = {"mxfp4": "Mxfp4Config", "fp8": "FineGrainedFP8Config"}
 
 
 def _make_result(
@@ -82,17 +79,3 @@ def find_expert_role(layer: Any, name: str) -> str:
     if name.endswith("_proj"):
         return "transposed_experts" if layer.is_transposed else "experts"
     return "expert_biases" if name.endswith("_proj_bias") else ""
-
-
-def check_unquantized(settings: Any) -> None:
-    """Raises `ValueError` if a model has a `quantization_config`, which is given."""
-    if not settings:
-        return
-    fields = settings if isinstance(settings, dict) else vars(settings)
-    advice = "use the original weights"
-    if name := _DEQUANTIZERS.get(fields.get("quant_method", "")):
-        advice = (
-            f"load it by `from_pretrained(..., quantization_config={name}(dequantize="
-            "True))`, and pass that module, or import what its `save_pretrained` writes"
-        )
-    raise ValueError(f"the model is quantized, and only floats can train: {advice}")

@@ -65,8 +65,8 @@ def trace_model(
 def describe_tensors(module: Any) -> dict[str, TensorSpec]:
     """Describes a module's `state_dict`. A tied tensor goes by its first name."""
     for layer in module.modules():
-        if getattr(layer, "is_quantized", False):
-            torch_experts.check_unquantized(layer.config.quantization_config)
+        if getattr(layer, "is_quantized", False) and layer.config.quantization_config:
+            raise ValueError("it is quantized: run `diamondc import` on its folder")
     names: dict[Any, list[str]] = {}
     for name, tensor in list_tensors(module).items():
         if torch.nn.parameter.is_lazy(tensor):

@@ -102,7 +102,7 @@ def read_folder(path: Path) -> ModelFolder:
     message = f"{path / imported.PREPROCESSING_FILE} is malformed"
     with as_data_error(message, (LookupError, TypeError, ValueError)):
         top = parse_json(data)
-        if top["format"] not in range(1, imported.FORMAT + 1):
+        if top["format"] not in range(1, imported.QUANTIZED_FORMAT + 1):
             raise ValueError(f"it has format {top['format']!a:.20}: upgrade diamondc")
         folder = ModelFolder(
             path,

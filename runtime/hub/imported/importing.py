@@ -29,13 +29,15 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub import imported
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE, read_config
+from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION, find_format
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import SetupError, as_data_error, format_reason
 from diamond.runtime.hub.graphs.graph import GraphModel, Input, Ref, describe_array
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.interpreter import run_graph
 from diamond.runtime.hub.graphs.pieces import cut_pieces, describe_blocks
+from diamond.runtime.hub.imported import stored_codes
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.hub.pretrained.hugging_face import (
@@ -45,7 +47,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
 from diamond.runtime.storage.files import rename
 from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.system.notes import as_warning
-from diamond.runtime.weights import safetensors
+from diamond.runtime.weights import downloads, safetensors
 
 METADATA = {"writer": "diamondc import"}
 # The graph's logits may differ from PyTorch's by this fraction of the largest logit.
@@ -154,7 +156,7 @@ def _run_pieces(model: GraphModel, mode: str, x: Any, tensors: Any, run: Any) ->
     values[Ref("input", 0)] = x
     for piece in cut_pieces(model, model.graphs[mode]):
         prefix = piece.block and f"{piece.block}."
-        own = {name: tensors[prefix + name] for name in piece.tensors}
+        own = {name: np.asarray(tensors[prefix + name]) for name in piece.tensors}
         inputs = [values[ref] for ref in piece.reads]
         outputs, _ = run(piece.graph, inputs, own, jax.random.key(0))
         values.update(zip(piece.writes, outputs, strict=True))
@@ -169,6 +171,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     from diamond.runtime.hub.imported.library_models import load_model
     from diamond.runtime.hub.imported.router_ties import Selections
 
+    config = read_config(folder)
+    quantized = stored_codes.decode_folder(folder) if find_format(config) else {}
     # A fixed seed gives everyone who imports this model the same random weights in a
     # new output layer, and so the same digest of the folder, by which a site's policy
     # can allow the model.
@@ -177,6 +181,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
         log(as_warning(f"`{name}` is left out, so an export will lack it"))
         (to / name).rename(folder / f"{name}.unused")
+    if not sizes.get("classes") and (lost := quantized.keys() & preprocessing["new"]):
+        raise ValueError(f"`{min(lost)}` does not fit `{CONFIG}`: download both again")
     if preprocessing["new"]:
         log(f"initialized anew: {format_names(preprocessing['new'])}")
     with torch.no_grad(), Selections() as selections:
@@ -188,11 +194,15 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
         raise ValueError("its code depends on the size of the batch")
     preprocessing |= {"format": imported.FORMAT, "classes": expected.shape[-1], **entry}
     preprocessing["blocks"] = describe_blocks(traced)
+    if quantized:  # The config tells `lora` in which format to hold the weights.
+        preprocessing["format"] = imported.QUANTIZED_FORMAT
+        stored_codes.write_quantization(to, config[QUANTIZATION])
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
     # The weights are written without a copy, and freed before the graph runs, so that
     # memory holds them only once.
     weights = tracing.read_weights(model, copy=False)
+    stored_codes.restore_codes(weights, traced.tensors, quantized)
     safetensors.write_tensors(to / SINGLE_FILE, weights, METADATA)
     weights.clear()
     for parameter in model.parameters():
@@ -202,7 +212,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     assert opened is not None
     stored = opened.graph_model
     tensors = {k: x.value for k, x in stored.tensors.items()}
-    tensors |= safetensors.read_tensors(to)
+    tensors |= downloads.read_weights(to / SINGLE_FILE)
     _run_pieces(stored, "train", x, tensors, run_graph.eval_shape)
     with jax.default_matmul_precision("highest"), selections.follow():
         logits = _run_pieces(stored, "eval", x, tensors, run_graph)

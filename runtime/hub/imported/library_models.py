@@ -20,7 +20,6 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.hub.graphs.torch_experts import check_unquantized
 from diamond.runtime.hub.imported.packing import add_packing, check_positions
 from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
 from diamond.runtime.system.notes import as_warning
@@ -60,7 +59,6 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
             new output layer, `size` of an image's side, and `length` in tokens.
     """
     config = json.loads((folder / CONFIG).read_bytes())
-    check_unquantized(config.get("quantization_config"))
     library = "timm" if "architecture" in config else "transformers"
     load = _load_timm if library == "timm" else _load_transformers
     model, task, new, feed = load(folder, to, log, sizes)

@@ -29,7 +29,7 @@ from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.folder import list_model_files, read_file, read_folder
 from diamond.runtime.hub.imported.model import ImportedModel
 from diamond.runtime.hub.pretrained.start import start_from_weights
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.weights.downloads import read_weights
 
 # JAX caches traces by the identity of a graph. The parsed graph is cached too, so that
 # the many runs of `diamondc sweep` or `diamondc plan` get the same object and share its
@@ -58,7 +58,7 @@ def start_model(
     spare.update(*(spec.aliases for spec in specs.values()))
     if isinstance(model, ImportedModel):
         own = Path(model.folder, SINGLE_FILE)
-        initial = read_tensors(options.root / own)
+        initial = read_weights(options.root / own)
         if scheme.train.pretrained is None:
             scheme = replace(scheme, train=Train(pretrained=str(own)))
     return start_from_weights(task, scheme, options, spare, initial)
@@ -84,7 +84,7 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
     listing, path = list_model_files(root, folder), root / folder
     about, graph = read_folder(path), read_graph(path)
     files = about.read_files(name for name in listing if name != SINGLE_FILE)
-    weights = read_tensors(path / SINGLE_FILE)
+    weights = read_weights(path / SINGLE_FILE)
     # Compare the graph's shapes with the stored weights before any module is built, so
     # that a small file cannot make Diamond allocate huge tensors.
     wanted = {(k, x.shape, True) for k, x in graph.tensors.items() if x.value is None}
