@@ -24,6 +24,7 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.batch_tree import flatten_batch, is_readable, make_template
 from diamond.compiler.step.state import State
+from diamond.dsl.check.pretrained import fill_base
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
@@ -230,7 +231,7 @@ def compile(
             f"scheme `{scheme.name}` has no `data`: pass an example `batch`"
         )
     # Lengths in epochs or tokens can only be converted to steps once the data is known.
-    scheme = convert_lengths(scheme, data, shapes)
+    scheme = convert_lengths(fill_base(scheme, root.joinpath), data, shapes)
     parts = UserParts(model, loss, optimizer, metrics, forward)
     parts = add_imported(scheme, root, parts).with_plugins(scheme)
     if data is None and parts.model is None and has_private_files(scheme):

@@ -20,10 +20,13 @@ from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, Chats
 from diamond.dsl.vocabulary.hub.hugging_face import (
     CONFIG,
     find_differences,
+    read_config,
     read_settings,
     shorten_context,
 )
 from diamond.dsl.vocabulary.hub.hugging_face_keys import UnsupportedModelError
+from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.hub.quantization import find_format
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 
@@ -40,6 +43,21 @@ def locate_configs(locate: Callable[[str], Path]) -> Iterator[None]:
         _LOCATE.reset(token)
 
 
+def fill_base(scheme: Scheme, locate: Callable[[str], Path]) -> Scheme:
+    """Gives a `lora` without `base` the format in which the weights were downloaded.
+
+    `locate` returns the place of a path of the scheme.
+    """
+    adapt = scheme.train.adapt
+    name = scheme.train.pretrained or get_folder(scheme.model)
+    if not adapt or adapt.base or not name or find_path_problem(name):
+        return scheme
+    # Weights need no config, and whoever does need it reports what is wrong with it.
+    with contextlib.suppress(ValueError):
+        adapt = replace(adapt, base=find_format(read_config(locate(name))))
+    return replace(scheme, train=replace(scheme.train, adapt=adapt))
+
+
 def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Scheme:
     """Returns `scheme` with the model's settings taken from `config.json`.
 
@@ -49,6 +67,8 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         source: The scheme's file, which `train.pretrained` is relative to.
         ctx: Receives errors about unsupported configs and conflicting settings.
     """
+    locate = _LOCATE.get() or Path(source.name).parent.joinpath
+    scheme = fill_base(scheme, locate)
     path = scheme.train.pretrained
     model, is_set = scheme.model, ("model", "context") in ctx.spans
     if isinstance(scheme.data, Chats) and isinstance(model, Transformer) and not is_set:
@@ -58,8 +78,7 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
     # Never read outside the scheme's directory. A legality rule reports such paths.
     if path is None or not isinstance(model, Transformer) or find_path_problem(path):
         return scheme
-    locate = _LOCATE.get()
-    directory = locate(path) if locate else Path(source.name).parent / path
+    directory = locate(path)
     # Not an error: the weights may be a Diamond export, or not be downloaded yet.
     if not (directory / CONFIG).is_file():
         return scheme

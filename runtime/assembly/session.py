@@ -16,6 +16,7 @@ from diamond.compiler.program.overlap_plan import (
     has_delayed_means,
 )
 from diamond.compiler.step.batch_tree import Template
+from diamond.dsl.check.pretrained import fill_base
 from diamond.dsl.vocabulary import Policy, Quorum, Scheme
 from diamond.dsl.vocabulary.phases import DataLength
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -137,7 +138,7 @@ def open_session(
     rules = rules or loading.read_rules(run_dir, peers)
     options = ReadOptions(root, log=note, rules=rules, lacks_weights=lacks_weights)
     options = replace(options, may_lack_shards=may_lack_shards)
-    scheme = loading.keep_old_scheme(scheme, options)
+    scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     data, template = loading.load_data(
         scheme, options, user_data, peers, policies, user_parts, descriptions
     )

@@ -27,13 +27,8 @@ from diamond.compiler.parallelism.layers.packing import FORMATS
 from diamond.dsl.vocabulary.hub.hugging_face import read_config
 from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION, find_format
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.weights.quantized import (
-    Array,
-    QuantizedTensor,
-    StoredMatrix,
-    refuse_tensor,
-    take_view,
-)
+from diamond.runtime.weights import quantized
+from diamond.runtime.weights.quantized import Array, StoredMatrix, take_view
 from diamond.runtime.weights.safetensors import Tensors, read_index, read_tensors
 
 OWN_ENDING = ".diamond__"
@@ -102,12 +97,12 @@ def _join_parts(path: Path, name: str, parts: Tensors, config: dict[str, Any]) -
             raise ValueError(f"{[*matrix.shape]} is not the shape of a matrix")
     except KeyError as error:
         reason = f"it lacks {error.args[0] or 'its codes'}"
-        raise refuse_tensor(label, reason) from error
+        raise quantized.refuse_tensor(label, reason) from error
     except (ValueError, TypeError, ArithmeticError) as error:
-        raise refuse_tensor(label, str(error)) from error
+        raise quantized.refuse_tensor(label, str(error)) from error
     rows = _count_to(math.prod(outer)).reshape(*outer, 1)
     places = (np.broadcast_to(x, matrix.shape) for x in (rows, _count_to(inputs)))
-    tensor = QuantizedTensor(label, stored, matrix, *places)
+    tensor = quantized.QuantizedTensor(label, stored, matrix, *places)
     return take_view(tensor, lambda x: x.swapaxes(-1, -2)) if is_transposed else tensor
 
 

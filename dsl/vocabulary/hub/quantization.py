@@ -3,11 +3,10 @@
 from diamond.dsl.vocabulary.hub.hugging_face_keys import Config
 
 QUANTIZATION = "quantization_config"
-DOWNLOAD_FORMATS = ("nf4", "fp8", "mxfp4")
 
 
 def find_format(config: Config) -> str | None:
-    """Returns one of `DOWNLOAD_FORMATS`, or None if the weights are not quantized.
+    """Returns `nf4`, `fp8` or `mxfp4`, or None if the weights are not quantized.
 
     Raises:
         ValueError: If they are quantized in another way.
@@ -22,15 +21,11 @@ def find_format(config: Config) -> str | None:
             return None
         case {"load_in_8bit": True}:
             name = "bitsandbytes' int8"
-        case {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}:
-            return "nf4"
-        case {"quant_method": "bitsandbytes", "bnb_4bit_quant_type": "nf4"}:
+        case {"bnb_4bit_quant_type": "nf4"}:
             return "nf4"
         case {"load_in_4bit": True}:
             name = "bitsandbytes' fp4"
-        case {"quant_method": "fp8", "weight_block_size": [int(m), int(n)]} if (
-            0 < m < 2**31 and 0 < n < 2**31
-        ):
+        case {"quant_method": "fp8", "weight_block_size": [int(), int()]}:
             return "fp8"
         case {"quant_method": "fp8"}:
             name = "fp8 without a valid `weight_block_size`"

@@ -54,10 +54,8 @@ def restore_codes(weights: Tensors, specs: Any, quantized: dict[str, Any]) -> No
         for codes, scales in zip(*tensor.read_codes(slice(None), step), strict=True):
             blocks = codes.reshape(-1, step)
             data = blocks if kind == "fp8" else blocks[:, ::2] + 16 * blocks[:, 1::2]
-            known[_digest(FORMATS[kind].levels[blocks] * scales[:, None])] = (
-                data,
-                scales,
-            )
+            values = FORMATS[kind].levels[blocks] * scales[:, None]
+            known[_digest(values)] = data, scales
     for name in [name for name, x in weights.items() if known and x.ndim > 1]:
         is_transposed = specs[name].role.startswith("transposed")
         matrix = weights[name].swapaxes(-1, -2) if is_transposed else weights[name]

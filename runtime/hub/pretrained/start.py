@@ -64,6 +64,7 @@ from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
 _ALIGNMENT = 64  # XLA copies a host array whose address is no multiple of this.
+_KEEP_ADVICE = "to avoid that at 16 bits a value, write `base = bf16`"
 
 _LeafPath = tuple[str, ...]
 
@@ -281,9 +282,17 @@ def _replace_initial_values(
     if random:
         note(f"initialized anew, and not from `{source}`: {format_names(random)}")
     tensors = {**tensors, **kept}
+    formats = {name: _list_formats(x) for name, x in tensors.items()}
+    rounded = []
     for name in slots:
         if packing := task.packings.get(name.replace(".", "/")):
             tensors[name] = pack_lazily(tensors[name], packing)
+            # The libraries also compute with the decoded values in bf16.
+            if packing.format != "bf16" and formats[name] - {packing.format}:
+                rounded.append(name)
+    if rounded and any(x - {"floats"} for x in formats.values()):
+        fact = f"`lora` rounds {format_names(rounded, 3)}, which `{source}` stores"
+        note(as_warning(f"{fact} in another form than `base`: {_KEEP_ADVICE}"))
     stored = _stack_blocks(slots, tensors)
 
     def init(key: jax.Array) -> Params:
@@ -304,6 +313,13 @@ def _replace_initial_values(
         return unflatten_mapping(flat)
 
     return task._replace(init=init, load_weights=load_weights)
+
+
+def _list_formats(x: LazyTensor) -> set[str | None]:
+    """Returns the `format` of each stored tensor of a parameter, or else "floats"."""
+    if isinstance(x, LazyStack):
+        return set().union(*map(_list_formats, x.tensors))
+    return set() if isinstance(x, AbsentTensor) else {getattr(x, "format", "floats")}
 
 
 def add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:

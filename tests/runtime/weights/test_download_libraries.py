@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+import diamond
 from diamond.compiler.parallelism.layers.packing import Packing, quantize
 from diamond.runtime.failures import SetupError
 from diamond.runtime.hub.imported.importing import import_folder
@@ -144,6 +145,22 @@ def test_a_download_is_the_librarys_model(tmp_path, write, family, base, num_qua
         np.testing.assert_array_equal(weights[name][()], x.detach(), name)
     formats = [getattr(x, "format", None) for x in weights.values()]
     assert formats.count(base) == num_quantized
+
+    # A run holds the stored codes, as an imported model and as the built-in one.
+    tokens = np.random.default_rng(0).integers(3, 8, (2, 9))
+    batch = {"x": tokens[:, :-1], "y": tokens[:, 1:]}
+    logits = model(torch.tensor(batch["x"])).logits.transpose(1, 2)
+    expected = torch.nn.functional.cross_entropy(logits, torch.tensor(batch["y"]))
+    models = {None: diamond.Imported("base")}
+    if family != "GptOss":
+        models["theirs"] = diamond.read_transformer(tmp_path / "theirs", context=8)
+    for folder, own in models.items():
+        train = diamond.Train(pretrained=folder, adapt=diamond.Lora())
+        scheme = diamond.Scheme("a", own, train=train)
+        program = diamond.compile(scheme, root=tmp_path, batch=batch)
+        assert {x.format for x in program.task.packings.values()} == {base}
+        metrics = program.evaluate(program.init(jax.random.key(0)), batch)
+        assert metrics["loss"] == pytest.approx(expected.item(), abs=1e-5)
 
 
 def test_an_import_refuses_what_it_would_misread(tmp_path):

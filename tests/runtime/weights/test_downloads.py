@@ -2,16 +2,22 @@
 
 import json
 import re
+from dataclasses import replace
 from functools import partial
 
+import jax
 import ml_dtypes
 import numpy as np
 import pytest
+from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.vocabulary.hub.hugging_face import parse_settings
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError
+from diamond.runtime.hub.graphs.graph import TensorSpec
+from diamond.runtime.hub.imported.stored_codes import decode_folder, restore_codes
 from diamond.runtime.hub.pretrained.digests import BaseWeights
 from diamond.runtime.hub.pretrained.hugging_face import (
     from_hugging_face,
@@ -32,7 +38,13 @@ from tests.helpers.downloads import (
     encode_state,
     write_download,
 )
-from tests.helpers.model_folders import LLAMA, damage_tensor, make_tensors, write_folder
+from tests.helpers.model_folders import (
+    LLAMA,
+    damage_tensor,
+    make_tensors,
+    write_chat_project,
+    write_folder,
+)
 
 UP = "model.layers.1.mlp.up_proj.weight"
 NESTED = partial(draw_nf4, is_nested=True)
@@ -191,7 +203,7 @@ def test_a_cut_or_inconsistent_file_is_refused_with_its_tensor(tmp_path, case) -
         ({"load_in_4bit": True}, "fp4"),
         (NF4 | {"load_in_4bit": False, "load_in_8bit": True}, "int8"),
         (FP8 | {"weight_block_size": None}, "weight_block_size"),
-        (FP8 | {"weight_block_size": [0, 128]}, "weight_block_size"),
+        (FP8 | {"weight_block_size": [128]}, "weight_block_size"),
         ({"bits": 4, "group_size": 64}, "no `quant_method`"),
         ("nf4", "no `quant_method`"),
     ],
@@ -199,3 +211,85 @@ def test_a_cut_or_inconsistent_file_is_refused_with_its_tensor(tmp_path, case) -
 def test_another_format_is_refused_by_name(settings, name) -> None:
     with pytest.raises(ValueError, match=f"{name}.*: download the original"):
         parse_settings(LLAMA | {"quantization_config": settings})
+
+
+SCHEME = """
+model transformer { context = 8 }
+data chats { files = "c.jsonl"; batch = 2; held_out = 0.4; pack = false }
+train { pretrained = "base"; steps = 2; %s }
+"""
+
+
+def load_scheme(root, train, **download):
+    """Writes a project, and returns its scheme and the values of its parameters."""
+    write_chat_project(root)
+    values = write_download(root / "base", **download)
+    (root / "chat.diamond").write_text(SCHEME % train)
+    scheme = diamond.load(root / "chat.diamond")
+    return scheme, from_hugging_face(scheme.model, root / "base", values)
+
+
+def test_lora_takes_its_base_from_the_download(tmp_path) -> None:
+    for written, base in {"": "nf4", "(base = int8)": "int8"}.items():
+        scheme, _ = load_scheme(tmp_path, f"adapt = lora{written}")
+        assert scheme.train.adapt.base == base
+    text = 'model imported { folder = "base" }\ntrain { adapt = lora }'
+    (tmp_path / "a.diamond").write_text(text)
+    assert diamond.load(tmp_path / "a.diamond").train.adapt.base == "nf4"
+
+
+@pytest.mark.parametrize(
+    ("adapt", "download"),
+    [
+        (None, {}),
+        (diamond.Lora(), {"draw": NESTED, "skips": ()}),
+        (diamond.Lora(), {"kind": "gpt2"}),
+        (diamond.Lora(), {"draw": draw_fp8, "settings": FP8}),
+    ],
+)
+def test_a_run_holds_exactly_the_stored_values(tmp_path, adapt, download) -> None:
+    scheme, expected = load_scheme(tmp_path, "", **download)
+    scheme = replace(scheme, train=replace(scheme.train, adapt=adapt))
+    notes = []
+    program = open_session(scheme, tmp_path, note=notes.append).program
+    assert "rounds" not in str(notes)
+    packings = program.task.packings
+    assert len(packings) == (8 if adapt else 0)
+    assert diamond.compile(scheme, root=tmp_path).task.packings == packings
+    flat = flatten_mapping(program.params(program.init(jax.random.key(0))))
+    params = {".".join(map(str, path)): x for path, x in flat.items()}
+    for name, values in expected.items():
+        found = np.asarray(params[name])
+        if found.dtype == np.uint8:
+            found = packings[name.replace(".", "/")].unpack(found)
+        np.testing.assert_array_equal(found, values[()], name)
+
+
+@pytest.mark.parametrize(
+    ("lora", "download", "rounded"),
+    [
+        ("lora(base = int8)", {}, "`blocks.0.attention"),
+        ("lora", {"skips": ("head", UP)}, "`blocks.1.mlp.up.kernel`,"),
+        ("lora", {"draw": partial(draw_nf4, block=8)}, "`blocks.0.attention"),
+    ],
+)
+def test_nothing_is_rounded_in_silence(tmp_path, lora, download, rounded) -> None:
+    scheme, _ = load_scheme(tmp_path, f"adapt = {lora}", **download)
+    with pytest.warns(UserWarning, match=f"rounds {rounded}.*`base = bf16`"):
+        diamond.compile(scheme, root=tmp_path)
+
+
+def test_an_import_finds_the_codes_of_fused_and_transposed_matrices(tmp_path) -> None:
+    values = write_download(tmp_path)
+    quantized = decode_folder(tmp_path)
+    np.testing.assert_array_equal(read_tensors(tmp_path)[UP], values[UP])
+    fused = np.stack([values[UP].T, values[UP.replace("up", "gate")].T])
+    weights = {"fused": fused, "changed": fused + 1}
+    spec = TensorSpec(fused.shape, "parameter", "transposed_experts")
+    restore_codes(weights, dict.fromkeys(weights, spec), quantized)
+    write_tensors(tmp_path / "a.safetensors", weights)
+    found = read_weights(tmp_path / "a.safetensors")
+    np.testing.assert_array_equal(found["changed"], fused + 1)
+    packing = Packing("nf4", -2, 16)
+    packed = pack_lazily(found["fused"], packing)[()]
+    np.testing.assert_array_equal(packing.unpack(packed), fused)
