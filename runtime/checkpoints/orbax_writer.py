@@ -106,6 +106,9 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
 
     An array that `rows` maps to `(r, n)` has one row, which is row r of the n stored
     ones. Other processes may write the other rows at the same time.
+
+    An array may also be `Deferred`, as in `runtime/weights/`, and is then read in
+    parts.
     """
     from orbax.checkpoint._src.serialization import tensorstore_utils
 
@@ -116,11 +119,11 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
         array, row = arrays[name], rows.get(name)
         if isinstance(array, jax.Array):
             # An accelerator's array keeps its copy on the host, so a view is read.
-            array = view_one_replica(array, array.shape)
-        values = np.asarray(array)
-        own = values.shape
+            array = np.asarray(view_one_replica(array, array.shape))
+        own = array.shape
+        part, regions = _divide(array)
         # A chunk is a file, so no chunk may span the rows of two processes.
-        chunk = chunks.choose_chunk_shape(own, own, values.dtype, PIECE_BYTES)
+        chunk = chunks.choose_chunk_shape(part, part, array.dtype, PIECE_BYTES)
         file = {"driver": "file", "path": str(path / manifest.ARRAYS_DIR / name)}
         store = tensorstore.open(
             {
@@ -130,15 +133,32 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
             },
             create=True,
             open=True,
-            dtype=values.dtype,
+            dtype=array.dtype,
             shape=own if row is None else (row[1], *own[1:]),
             chunk_layout=tensorstore.ChunkLayout(chunk_shape=chunk),
             context=context,
         ).result()
-        (store if row is None else store[row[0] : row[0] + 1]).write(values).result()
+        target = store if row is None else store[row[0] : row[0] + 1]
+        for region in regions:
+            target[region].write(array[region]).result()
 
     with ThreadPoolExecutor(_ARRAYS_AT_ONCE) as pool:
         list(pool.map(write, arrays))  # Consuming the results raises any error.
+
+
+def _divide(array: Any) -> tuple[chunks.Shape, list[tuple[slice, ...]]]:
+    """Returns the shape and the places of the parts in which an array is written."""
+    shape = array.shape
+    # A packed kernel is small, and can be computed only as a whole.
+    if isinstance(array, np.ndarray | np.generic) or array.dtype == np.uint8:
+        return shape, [()]
+    # The largest arrays are the embedding and the head. Their longest dim has the
+    # tokens, so a part is one stretch of the file that it is read from.
+    dim = shape.index(size := max(shape))
+    side = min(max(size * PIECE_BYTES // array.nbytes, 1), size)
+    cuts = (slice(start, min(start + side, size)) for start in range(0, size, side))
+    regions = [(*[slice(None)] * dim, cut) for cut in cuts]
+    return (*shape[:dim], side, *shape[dim + 1 :]), regions
 
 
 @contextlib.contextmanager

@@ -184,7 +184,7 @@ class CheckpointReader:
             SetupError: If the saved arrays do not match `abstract`, or are 64-bit while
                 `jax_enable_x64` is off.
         """
-        saved = self._verify_collectively(step, abstract)
+        saved = self.verify_collectively(step, abstract)
         given = given or {}
         arrays, _ = self._load_for_conversion(step, saved, abstract, set(given))
         return leaves.from_arrays(abstract, arrays | given)
@@ -234,7 +234,7 @@ class CheckpointReader:
         Per-replica arrays are loaded in full on every host and merged as described in
         `resize.py`. Any other difference raises `SetupError`.
         """
-        saved = self._verify_collectively(step, abstract)
+        saved = self.verify_collectively(step, abstract)
         residuals = resize.find_residuals(abstract, axis)
         # A saved server residual is needed even if the new state has none, because it
         # is folded into the worker residual.
@@ -264,7 +264,7 @@ class CheckpointReader:
         `old_plan` to the mesh of `new_plan`, as described in `reshard.py`. An array
         that cannot be converted raises `SetupError`.
         """
-        saved = self._verify_collectively(step, abstract)
+        saved = self.verify_collectively(step, abstract)
         resharding = reshard.Resharding(old_plan, new_plan)
         names = set(filter(resharding.is_per_shard, collect_names(saved, abstract)))
         arrays, host_arrays = self._load_for_conversion(step, saved, abstract, names)
@@ -286,7 +286,7 @@ class CheckpointReader:
 
     def load_arrays(self, step: int, prefixes: tuple[str, ...]) -> Arrays:
         """Loads the arrays under path `prefixes`, e.g. `("params/",)`, to the host."""
-        saved = [x for x in self._verify_collectively(step) if 0 not in x.shape]
+        saved = [x for x in self.verify_collectively(step) if 0 not in x.shape]
         # A placeholder tells Orbax to skip the array.
         targets: Arrays = {leaf.name: ocp.PLACEHOLDER for leaf in saved}
         for leaf in saved:
@@ -306,7 +306,7 @@ class CheckpointReader:
             self._fetch(self.directory / name)
             frozen.verify(self.directory / name, reads_files=name not in self._held)
 
-    def _verify_collectively(self, step: int, abstract: Any = None) -> Records:
+    def verify_collectively(self, step: int, abstract: Any = None) -> Records:
         """Waits for rank 0 to verify a step, and then calls `read_records`."""
         self._peers.run_on_first(lambda: self.verify(step))
         if self._peers.rank:  # This host may remember the step as missing.

@@ -77,6 +77,13 @@ class RegionReader:
             arrays[name] = self._load_array(view, target, first_row)
         return arrays
 
+    def read(self, name: str, index: tuple[slice, ...]) -> Array:
+        """Returns a region of an array on the host, given a slice for every dim."""
+        view = self._views[name]
+        sizes = zip(index, view.record.shape, strict=True)
+        region = tuple(part.indices(size)[:2] for part, size in sizes)
+        return self._read(view, region, jax.numpy.dtype(view.record.dtype))
+
     def _load_array(self, view: ArrayView, target: Any, first_row: int) -> Any:
         """Reads an array whose first dim starts at `first_row` of the saved one."""
 

@@ -18,9 +18,13 @@ class Gauge:
         title: What is being done, such as "sending weights".
         total: The transfer's size in bytes.
         note: Receives the lines for the user.
+        is_link: Whether the bytes cross a link. Otherwise, the lines omit the rate.
     """
 
-    def __init__(self, title: str, total: int, note: Callable[[str], None]) -> None:
+    def __init__(
+        self, title: str, total: int, note: Callable[[str], None], is_link: bool = True
+    ) -> None:
+        self._is_link = is_link
         self._title, self._total, self._note = title, total, note
         self._num_done = self._num_since_note = 0
         self._noted_at = time.monotonic()
@@ -39,9 +43,10 @@ class Gauge:
             return
         rate = self._num_since_note / seconds
         left = format_duration((self._total - self._num_done) / rate)
+        speed = f"{8e-6 * rate:,.2f} Mbit/s, " if self._is_link else ""
         self._note(
             f"{self._title}: {format_bytes(self._num_done)} of "
-            f"{format_bytes(self._total)}, {8e-6 * rate:,.2f} Mbit/s, {left} left"
+            f"{format_bytes(self._total)}, {speed}{left} left"
         )
         self._noted_at += seconds
         self._num_since_note = 0

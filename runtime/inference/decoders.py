@@ -26,6 +26,7 @@ from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.hub.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.inference.placement import explain_full_device
 from diamond.runtime.models.functional import FunctionalModule
 
 # This many tokens of a prompt are computed in one pass, so that the weights are read
@@ -147,7 +148,7 @@ class CachedDecoder:
         head_dim = config.head_dim or config.width // config.heads
         size = self.num_positions or FIRST_CACHE_TOKENS
         shape = (1, size, config.kv_heads or config.heads, head_dim)
-        zeros = jnp.zeros(shape, params["embed"].dtype)
+        zeros = jnp.zeros(shape, jnp.promote_types(params["embed"].dtype, "float32"))
         self._caches = [KVCache(zeros.copy(), zeros.copy()) for _ in self._blocks]
         self._ids: list[int] = []
         trace = use_fp32_products(jax.default_backend(), precision)(self._trace)
@@ -244,5 +245,7 @@ def sample_tokens(
             f"generated text have {length} tokens: lower `--tokens`"
         )
     while len(ids) < length:
-        ids.append(sampling.draw(np.asarray(decoder(ids))[:vocab_size], len(ids) - 1))
+        with explain_full_device():
+            logits = np.asarray(decoder(ids))
+        ids.append(sampling.draw(logits[:vocab_size], len(ids) - 1))
         yield ids[-1]

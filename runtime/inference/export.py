@@ -4,9 +4,13 @@ The output is a single safetensors file or, for a transformer or an imported mod
 directory that `transformers`, timm or `peft` (for LoRA adapters) can load. Only the run
 directory is needed, not the training data or the original devices. A run of served
 stages may also need its pretrained model, unless only the adapters are exported.
+
+The tensors are `Deferred`: each is read, merged and cast only as it is written.
 """
 
+import contextlib
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
 import ml_dtypes
@@ -20,10 +24,15 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.old_formats import FORMAT_1_MARKER
 from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
+from diamond.runtime.failures import (
+    Failure,
+    InvalidSchemeError,
+    SetupError,
+    format_reason,
+)
 from diamond.runtime.hub.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
@@ -42,12 +51,14 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
 )
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import export_target, export_torch
+from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.predict import open_predictor
 from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
+from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.privacy.promise import read_promise
+from diamond.runtime.weights.deferred import show_progress
 from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
@@ -65,6 +76,7 @@ def export_weights(
     adapter: bool = False,
     dtype: str | None = None,
     warn: LogFn = warn_user,
+    note: LogFn = no_log,
 ) -> int:
     """Exports the checkpoint that `read_run` selects.
 
@@ -77,22 +89,23 @@ def export_weights(
             earlier export are replaced or deleted.
         adapter: Whether to export only the LoRA adapters and what else was trained.
             By default, they are merged into the base weights.
-        dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
+        dtype: `"fp32"`, `"bf16"` or `"fp16"`. None means that of the trained weights.
         warn: Is told what the user of a `.csv` table or of adapters must know.
+        note: Is told the progress of a long export, and on which base adapters fit.
 
     Returns:
         The training step of the exported weights.
 
     Raises:
-        SetupError: If `run_dir` contains no run, or the output is not writable or
-            would replace other files.
+        SetupError: If `run_dir` contains no run, or the output is not writable, lacks
+            space or would replace other files.
         InvalidSchemeError: If `transformers` has no matching architecture, or a weight
             overflows `dtype`.
         ValueError: If `dtype` is unknown.
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
-    run = read_run(run_dir, needs_base=not adapter)
+    run = read_run(run_dir, needs_base=not adapter, defers=True)
     scheme = run.scheme
     if to.suffix.lower() == ".csv":
         if adapter or dtype:
@@ -112,6 +125,9 @@ def export_weights(
     # them.
     promise = read_promise(run.directory) if scheme.train.privacy else {}
     notes = {"privacy": json.dumps(promise)} if promise else {}
+    lora = scheme.train.adapt
+    if adapter and lora and lora.base:
+        notes["base"] = lora.base
     metadata = {"scheme": scheme.name, "step": str(run.step), **names, **notes}
     try:
         is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
@@ -127,15 +143,15 @@ def export_weights(
             f"a Hugging Face directory cannot express the `bottleneck` of "
             f"`{scheme.name}`: write a {SUFFIX} file, which `pretrained` reads"
         )
-    lora = scheme.train.adapt
     if lora is None and adapter:
         raise SetupError(
             f"`{scheme.name}` has no adapter to export: it was trained without `adapt`"
         )
-    if lora is not None and not adapter:
-        tensors = merge_adapters(tensors, lora)
-    if dtype is not None:  # cast after merging, so that values are rounded only once
-        tensors = _cast_tensors(tensors, dtype)
+    with _explain_errors(run, to, dtype):
+        cast = dtype and DTYPES[dtype]
+        tensors = convert_weights(
+            tensors, scheme.train, run.narrow, cast, merges=not adapter
+        )
     # Batch statistics move even in a frozen layer.
     moved = export_torch.complete_state(run, tensors, adapter) | {
         name
@@ -143,20 +159,23 @@ def export_weights(
         if name.endswith((".mean", ".var"))
         or not find_group(scheme.train, name.replace(".", "/")).frozen
     }
-    if adapter and is_file:
+    if adapter:
         tensors = {
             k: x for k, x in tensors.items() if k in moved or is_adapter_param(k)
         }
-    elif adapter and get_folder(scheme.model):
+    else:
+        tensors = show_progress(tensors, "writing the weights", note)
+    if adapter and not is_file and get_folder(scheme.model):
         raise InvalidSchemeError(
             f"`peft` for an imported model{NOT_BUILT}: write a {SUFFIX} file"
         )
-    elif adapter and not all(map(is_adapter_param, moved)):
+    if adapter and not is_file and not all(map(is_adapter_param, moved)):
         raise InvalidSchemeError(
             f"a `peft` directory would lack what was trained whole{NOT_BUILT}: "
             f"write a {SUFFIX} file, or export the merged model"
         )
-    try:
+    with _explain_errors(run, to, dtype):
+        export_target.check_space(to, tensors)
         if is_file:
             export_target.check_file(to)
             write_tensors(to, tensors, metadata)
@@ -168,12 +187,13 @@ def export_weights(
             _warn_of_own_chat_files(run, warn)
         else:
             _write_model_directory(run, tensors, to, notes)
-    except ValueError as error:
-        raise InvalidSchemeError(f"cannot export `{scheme.name}`: {error}") from error
-    except OSError as error:
-        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     if adapter:
         export_target.warn_of_changed_base(run, warn)
+    if "base" in notes:
+        note(
+            f"the adapters were trained on a base that was rounded to {notes['base']}: "
+            "load it likewise, or export the merged model without `--adapter`"
+        )
     return run.step
 
 
@@ -221,15 +241,24 @@ def _write_model_directory(
         path.unlink(missing_ok=True)
 
 
-def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
+@contextlib.contextmanager
+def _explain_errors(run: TrainedRun, to: Path, dtype: str | None) -> Iterator[None]:
+    """Turns the errors of converting and of writing into failures with a message."""
     try:
         # By default, NumPy only warns when a value overflows to infinity.
-        with np.errstate(over="raise"):
-            return {name: x.astype(DTYPES[dtype]) for name, x in tensors.items()}
+        with np.errstate(over="raise" if dtype else None):
+            yield
     except FloatingPointError as error:
         raise InvalidSchemeError(
             f"a weight is too large for {dtype}: use bf16, or keep the original dtype"
         ) from error
+    except Failure:  # Some are a `ValueError` too.
+        raise
+    except ValueError as error:
+        name = run.scheme.name
+        raise InvalidSchemeError(f"cannot export `{name}`: {error}") from error
+    except OSError as error:
+        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
 
 
 def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:

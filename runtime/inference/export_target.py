@@ -7,11 +7,13 @@ change what `transformers` loads, and spares the weights that the run started fr
 import contextlib
 import json
 import os
+import shutil
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.runtime.data.dataset import LogFn, no_log
@@ -31,6 +33,7 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
     list_files,
 )
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.storage.files import remove_partials
 from diamond.runtime.storage.outputs import check_replaceable
 from diamond.runtime.weights.safetensors import READ_ERRORS, read_metadata
 
@@ -64,13 +67,33 @@ def check_spares_base(run: TrainedRun, to: Path) -> None:
         )
 
 
+def check_space(to: Path, tensors: Mapping[str, Any]) -> None:
+    """Raises `SetupError` unless the disk of `to` has room for `tensors`.
+
+    An earlier export makes no room, since it stays until the new one is whole.
+    """
+    folder = next(x for x in (to, *to.absolute().parents) if x.is_dir())
+    remove_partials(folder)  # A killed export may have left gigabytes.
+    disk, needed = shutil.disk_usage(folder), sum(x.nbytes for x in tensors.values())
+    # A file system that does not track its capacity reports a total of zero.
+    if disk.total and disk.free < needed:
+        is_wide = any(x.dtype == "float32" for x in tensors.values())
+        raise SetupError(
+            f"{to} has too little space ({format_bytes(needed)} needed, "
+            f"{format_bytes(disk.free)} free): make room, or export to another disk"
+            + "; `--dtype bf16` needs half as much"
+            * is_wide
+        )
+
+
 def check_file(path: Path) -> None:
     """Raises `SetupError` if `path` is a file that no export has written."""
     check_replaceable(
         path,
         "export",
         lambda _: (
-            read_metadata(path).keys() - {"columns", "privacy"} == {"scheme", "step"}
+            read_metadata(path).keys() - {"columns", "privacy", "base"}
+            == {"scheme", "step"}
         ),
     )
 

@@ -41,6 +41,7 @@ from diamond.runtime.inference.new_examples import (
     Source,
     read_new_examples,
 )
+from diamond.runtime.inference.placement import explain_full_device, place_weights
 from diamond.runtime.inference.prediction_files import ARRAY_NAMES
 from diamond.runtime.inference.sums import SumsPredictor
 from diamond.runtime.inference.trained_run import (
@@ -97,7 +98,7 @@ def predict_examples(
         DataError: If the examples are unreadable, or look up a row beyond a table.
         InvalidSchemeError: If the examples do not fit the model.
     """
-    run = read_run(run_dir, allows_ensemble=True)
+    run = read_run(run_dir, allows_ensemble=True, defers=True)
     predictor = open_predictor(run, model, forward)
     examples = read_new_examples(run, inputs, ids, forward, description)
     reserved = {*ARRAY_NAMES, "class", "probability", "prediction"}
@@ -183,6 +184,7 @@ def open_predictor(
     return SumsPredictor(run)
 
 
+@explain_full_device()
 def _compute_outputs(
     run: TrainedRun, examples: NewExamples, model: UserModel | None, are_logits: bool
 ) -> Any:
@@ -195,7 +197,7 @@ def _compute_outputs(
             build_model(run._replace(tensors=tensors), input_shape, model)
             for tensors in (run.tensors, *run.other_members)
         ]
-        module, params = built[0]
+        module, _ = built[0]
 
         def apply_member(params: Any, inputs: Any) -> Any:
             with use_fp32_products(jax.default_backend(), run.scheme.train.precision):
@@ -211,11 +213,11 @@ def _compute_outputs(
 
         by_rows = [strategy for _, strategy in iter_strategies(run.scheme, Rows)]
         tables = select_tables(module.tables, by_rows[0]) if by_rows else []
-        find_rows = make_row_finder(apply_member, params, tables)
         # Transfer the parameters once instead of with every batch.
         # Tables that went by rows need not fit on one accelerator.
         device = find_host() if tables else None
-        members = jax.device_put([params for _, params in built], device)
+        members = place_weights([params for _, params in built], device)
+        find_rows = make_row_finder(apply_member, members[0], tables)
         # Trace first, to report a shape mismatch before compiling anything.
         shapes = jax.eval_shape(apply, members, first)
     except Failure:

@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.hub.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.corpus.encoder import BYTE_VOCAB_SIZE
 from diamond.runtime.data.corpus.open import UNKNOWN_TOKENS
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import (
     InvalidSchemeError,
@@ -39,6 +39,7 @@ from diamond.runtime.inference.decoders import (
     Sampling,
     sample_tokens,
 )
+from diamond.runtime.inference.placement import explain_full_device, place_weights
 from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
@@ -46,17 +47,19 @@ INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
 
 
 def sample_text(
-    run_dir: Path, prompt: str, num_tokens: int, **sampling: Any
+    run_dir: Path, prompt: str, num_tokens: int, note: LogFn = no_log, **sampling: Any
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 
     Generation stops early at the data's separator or a pretrained model's end token.
-    `diamond.sample` describes the arguments.
+    `diamond.sample` describes the arguments. `note` is told how the loading goes.
 
     Raises:
         InvalidSchemeError: If the run has no language model, or too few positions.
     """
-    decoder, tokenizer, end_tokens, _ = _open_model(read_run(run_dir))
+    decoder, tokenizer, end_tokens, _ = _open_model(
+        read_run(run_dir, defers=True), note
+    )
     prompt_ids, settings = tokenizer.encode(prompt), Sampling(**sampling)
     tokens = sample_tokens(
         decoder, prompt_ids, num_tokens, settings, tokenizer.vocab_size
@@ -79,8 +82,8 @@ class Conversation:
         with explain_missing_library("chats", "jinja2"):
             from diamond.runtime.hub.chats.end_token import find_turn_end
             from diamond.runtime.hub.chats.template import ChatTemplate
-        run = read_run(run_dir)
-        self._decoder, self._tokenizer, self._ends, files = _open_model(run)
+        run = read_run(run_dir, defers=True)
+        self._decoder, self._tokenizer, self._ends, files = _open_model(run, note)
         self._variables = get_variables(run.scheme.data)
         self._template, self._note = ChatTemplate(files), note
         self._system = [] if system is None else [{"role": "system", "content": system}]
@@ -122,7 +125,10 @@ class Conversation:
             self._note(f"the answer is cut off by {cause}")
 
 
-def _open_model(run: TrainedRun) -> tuple[Any, Any, list[int], dict[str, bytes]]:
+@explain_full_device()
+def _open_model(
+    run: TrainedRun, note: LogFn
+) -> tuple[Any, Any, list[int], dict[str, bytes]]:
     """Returns a run's decoder, its tokenizer, its end tokens and its base's files."""
     config, files, length = run.scheme.model, {}, 0
     try:
@@ -138,12 +144,14 @@ def _open_model(run: TrainedRun) -> tuple[Any, Any, list[int], dict[str, bytes]]
     except (OSError, ValueError) as error:
         raise InvalidSchemeError(f"`{run.scheme.name}`: {error}") from error
     precision = run.scheme.train.precision
+    model, params = build_model(run)
+    params = place_weights(params, note=note)
     if not isinstance(config, Transformer):
-        return PlainDecoder(length, *build_model(run), precision), *text_parts
+        return PlainDecoder(length, model, params, precision), *text_parts
     if run.scheme.train.pretrained is None:  # It has never attended any further.
         window = min(config.window or config.context, config.context)
         config = replace(config, window=window)
-    return CachedDecoder(config, *build_model(run), precision), *text_parts
+    return CachedDecoder(config, model, params, precision), *text_parts
 
 
 def _read_tokenizer(

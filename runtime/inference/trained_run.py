@@ -1,17 +1,20 @@
 """Loads the trained model from a run directory, for inference and export.
 
-`read_run` returns plain NumPy weights. It needs neither the training data nor the
-original devices, because the checkpoint includes the training configuration.
+`read_run` returns the weights as the run has held them. It needs neither the training
+data nor the original devices, because the checkpoint includes the configuration.
 """
 
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 from flax import nnx
 from flax.nnx.traversals import unflatten_mapping
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.needs import Option
@@ -20,6 +23,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.queries.experts import find_experts
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
@@ -33,9 +37,18 @@ from diamond.runtime.hub.front_ends import (
 from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.imported.open import read_graph
 from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
+from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.models.adapters import merge_adapters
-from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
+from diamond.runtime.models.adapters import (
+    adapt_model,
+    is_adapter_param,
+)
+from diamond.runtime.models.frozen_base import pack_base
+from diamond.runtime.models.functional import (
+    FunctionalModule,
+    ModuleFactory,
+    select_submodule,
+)
 from diamond.runtime.models.mixture import lift_capacity
 from diamond.runtime.storage import files
 from diamond.runtime.storage.program_cache import close_cache_if_protected
@@ -52,9 +65,13 @@ from diamond.runtime.tasks.built_in import count_categories
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
-from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.training.saving.saved_weights import (
+    PACKINGS,
+    find_narrow,
+    open_weights,
+)
 from diamond.runtime.training.saving.start import measures_differently
-from diamond.runtime.weights.safetensors import Tensors
+from diamond.runtime.weights.deferred import Weights
 
 UserModel = nnx.Module | ModuleFactory
 
@@ -69,14 +86,16 @@ class TrainedRun(NamedTuple):
         tensors: Parameters and batch statistics by dotted path, e.g. `layers.0.kernel`.
         has_user_loss: Whether a Python function overrode the scheme's loss.
         other_members: For an ensemble, the tensors of all members but the first.
+        narrow: The frozen parameters that are in bf16 or packed, with any packing.
     """
 
     directory: Path
     scheme: Scheme
     step: int
-    tensors: Tensors
+    tensors: Weights
     has_user_loss: bool
-    other_members: tuple[Tensors, ...] = ()
+    other_members: tuple[Weights, ...] = ()
+    narrow: Mapping[str, Packing | None] = {}
 
     def read_preprocessing(
         self, name: str = INPUTS_FILE, *, is_required: bool = True
@@ -103,7 +122,11 @@ class TrainedRun(NamedTuple):
 
 
 def read_run(
-    run_dir: Path, *, allows_ensemble: bool = False, needs_base: bool = True
+    run_dir: Path,
+    *,
+    allows_ensemble: bool = False,
+    needs_base: bool = True,
+    defers: bool = False,
 ) -> TrainedRun:
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
@@ -115,6 +138,8 @@ def read_run(
 
     A checkpoint of served stages may omit the frozen pretrained parameters. With
     `needs_base`, they are read from the pretrained model's folder.
+
+    With `defers`, the tensors of a network are `Deferred`, apart from its adapters.
 
     Raises:
         DataError: If that folder is needed, and lacks a file.
@@ -133,7 +158,8 @@ def read_run(
             f"{run_dir} has no checkpoint of step {named_step}: its steps are "
             f"{', '.join(map(str, steps)) or 'none'}"
         )
-    step = reader.latest_step() if named_step is None else named_step
+    verified = reader.latest_step() if named_step is None else None
+    step = verified if named_step is None else named_step
     if step is None:
         folder = run_dir.parent if run_dir.name.startswith("trial-") else run_dir
         kept = sorted(str(path.parent) for path in folder.glob("trial-*/checkpoints"))
@@ -161,11 +187,21 @@ def read_run(
     close_cache_if_protected(scheme)
     ensemble = find_ensemble_axis(make_mesh_axes(scheme)) if allows_ensemble else None
     members = [None] if ensemble is None else range(ensemble.size)
-    tensors, *others = (read_weights(reader, step, member) for member in members)
+    if step != verified:
+        reader.verify(step)
+    tensors, *others = (open_weights(reader, step, member) for member in members)
     if needs_base and OMITTED in meta:
-        tensors.update(Omitted(**meta[OMITTED]).read(scheme, run_dir))
+        tensors |= Omitted(**meta[OMITTED]).open(
+            scheme, run_dir, meta.get(PACKINGS, {})
+        )
+    # Adapters are read at once, since a live run may soon delete their checkpoint. It
+    # keeps its frozen parameters.
+    defers &= find_regime(scheme.model).has_gradients
+    for own in (tensors, *others):
+        own |= {k: x[()] for k, x in own.items() if not defers or is_adapter_param(k)}
+    narrow = find_narrow(reader, step, tensors)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, tuple(others))
+    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, (*others,), narrow)
 
 
 def _warn_of_later_inputs(reader: CheckpointReader, step: int, run_dir: Path) -> None:
@@ -185,7 +221,9 @@ def build_model(
     input_shape: tuple[int, ...] = (),
     user_model: UserModel | None = None,
 ) -> tuple[FunctionalModule, Params]:
-    """Rebuilds the model of a run, with any LoRA adapters merged.
+    """Rebuilds the model of a run.
+
+    LoRA's adapters are merged, unless that would widen a base that is held in few bits.
 
     Args:
         run: Result of `read_run`.
@@ -193,15 +231,14 @@ def build_model(
         user_model: The NNX module or its factory, if the model was user-defined.
 
     Returns:
-        The model as pure functions, and its weights as a nested dict of NumPy arrays.
+        The model as pure functions, and its weights as a nested dict like
+        `run.tensors`.
 
     Raises:
         InvalidSchemeError: If `user_model` is required but missing.
     """
     scheme, tensors = run.scheme, run.tensors
-    config, lora = scheme.model, scheme.train.adapt
-    if lora is not None:
-        tensors = merge_adapters(tensors, lora)
+    config = scheme.model
     user_model = UserParts(user_model).with_plugins(scheme).model
     # The output width was inferred from the data, so recover it from the weights.
     if user_model is not None:
@@ -214,7 +251,7 @@ def build_model(
     elif isinstance(config, Imported):
         model = partial(GraphModule, read_graph(run.directory / KEPT_FOLDER))
     elif isinstance(config, Transformer):
-        vocab_size = len(tensors["embed"])
+        vocab_size = tensors["embed"].shape[0]
         experts = find_experts(scheme)
         make = make_module_factory(
             config, (config.context,), vocab_size, has_tokens=True, experts=experts
@@ -226,7 +263,7 @@ def build_model(
         is_hashed = isinstance(config, Clicks)
         count = count_categories(run.read_preprocessing()) if is_hashed else 0
         model = make_module_factory(
-            config, input_shape, len(tensors["head.bias"]), num_categories=count
+            config, input_shape, tensors["head.bias"].shape[0], num_categories=count
         )
     if is_torch_module(model):
         inputs = run.read_preprocessing(is_required=False)
@@ -234,4 +271,27 @@ def build_model(
         model = convert_for_inference(
             scheme, model, inputs, has_user_loss=run.has_user_loss, is_old=is_old
         )
-    return functionalize(model), unflatten_mapping(tensors, sep=".")
+    if run.narrow:
+        return _functionalize_narrow(model, run), unflatten_mapping(tensors, sep=".")
+    merged = convert_weights(tensors, scheme.train)
+    return functionalize(model), unflatten_mapping(merged, sep=".")
+
+
+def _functionalize_narrow(model: UserModel, run: TrainedRun) -> FunctionalModule:
+    """Returns a model that takes the weights as they are, but computes like an export.
+
+    That is in at least fp32. A weight is widened only within the compiled program.
+    """
+    train = run.scheme.train
+    packings = {name.replace(".", "/"): x for name, x in run.narrow.items() if x}
+    precision = "fp32" if train.precision == "bf16" else train.precision
+    pack = partial(pack_base, packings=packings, precision=precision)
+    module = functionalize(select_submodule(adapt_model(model, train), pack))
+
+    def widen(keys: tuple[Any, ...], x: Any) -> Any:
+        name = ".".join(key.key for key in keys)
+        return x.astype("float32") if name in run.narrow and not run.narrow[name] else x
+
+    return module._replace(
+        merge=lambda x: module.merge(jax.tree.map_with_path(widen, x))
+    )

@@ -6,7 +6,7 @@ Each linear layer keeps its kernel W frozen and trains two small factors A and B
 
 A starts random and B starts at zero, so adding adapters does not change the model's
 output. Frozen parameters need no gradients, optimizer state or communication. Use
-`add_adapters` on the model, and `merge_adapters` to export plain weights.
+`add_adapters` on the model. `inference/merging.py` turns the result into plain weights.
 
 Reference: E. Hu, Y. Shen, P. Wallis, Z. Allen-Zhu, Y. Li, S. Wang, L. Wang and W. Chen,
 "LoRA: low-rank adaptation of large language models", arXiv 2106.09685, 2021.
@@ -16,18 +16,16 @@ import functools
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
-from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.queries.groups import (
-    ADAPTER_KEY,
     find_adapted_layer,
     is_target,
 )
@@ -107,7 +105,7 @@ def find_input_dims(layer: Any) -> tuple[int, int]:
 
 
 def _add_update(kernel: Any, scale: float, a: Any, b: Any) -> Any:
-    """Returns `W + scale A B`, in NumPy or JAX."""
+    """Returns `W + scale A B`."""
     stack, rank = kernel.shape[: a.ndim + b.ndim - 2 - kernel.ndim], a.shape[-1]
     product = a.reshape(*stack, -1, rank) @ b.reshape(*stack, rank, -1)
     return (kernel + scale * product.reshape(kernel.shape)).astype(kernel.dtype)
@@ -215,41 +213,6 @@ def adapt_model(model: nnx.Module | ModuleFactory, train: Train) -> Any:
         return add_adapters(nnx.clone(module), train.adapt, rngs)
 
     return model if train.adapt is None else select_submodule(model, adapt)
-
-
-def merge_adapters(
-    tensors: Mapping[str, NDArray[Any]], config: Lora
-) -> dict[str, NDArray[Any]]:
-    """Folds the adapters into their kernels: `W + (alpha / rank) A B`.
-
-    Args:
-        tensors: Model parameters, keyed by dotted path.
-        config: The LoRA settings that the adapters were trained with.
-
-    Returns:
-        The parameters of an equivalent model without adapters.
-
-    Example:
-        >>> import numpy as np
-        >>> layer = {"adapter.a": np.ones((2, 1)), "adapter.b": np.ones((1, 3))}
-        >>> tensors = {f"up.{name}": x for name, x in layer.items()}
-        >>> merged = merge_adapters(
-        ...     {"up.kernel": np.zeros((2, 3)), **tensors}, Lora(1, 2)
-        ... )
-        >>> merged["up.kernel"][0].tolist(), list(merged)
-        ([2.0, 2.0, 2.0], ['up.kernel'])
-    """
-    merged = {name: x for name, x in tensors.items() if not is_adapter_param(name)}
-    for name in tensors.keys() - merged.keys():
-        if name.endswith(".a"):
-            kernel = name.removesuffix(f"{ADAPTER_KEY}.a") + "kernel"
-            a, b = tensors[name], tensors[f"{name[:-1]}b"]
-            if kernel not in merged:  # A `WeightAdapter`.
-                kernel, a, b = kernel.removesuffix("kernel") + "weight", b, a
-            merged[kernel] = _add_update(
-                merged[kernel], config.alpha / config.rank, a, b
-            )
-    return merged
 
 
 def is_adapter_param(name: str) -> bool:

@@ -17,6 +17,7 @@ from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.stacks import find_stacking
 from diamond.runtime.devices import keep_precision, resume_precision, set_precision
+from diamond.runtime.models.layers import read_stored
 from diamond.runtime.models.mixture import lift_capacity
 from diamond.runtime.training.saving.saved_weights import read_weights
 
@@ -127,5 +128,6 @@ class TrainingResult:
         tensors = read_weights(reader, step, member)
         for path, variable in nnx.to_flat_state(nnx.state(model)):
             if (name := ".".join(map(str, path))) in tensors:
-                variable[...] = jax.numpy.asarray(tensors[name], variable.dtype)
+                dtype = read_stored(variable).dtype  # A packed kernel stays packed.
+                variable.set_raw_value(jax.numpy.asarray(tensors[name], dtype))
         return lift_capacity(model)

@@ -12,7 +12,7 @@ import math
 from collections import ChainMap
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import ml_dtypes
 import numpy as np
@@ -23,11 +23,13 @@ from diamond.dsl.vocabulary.hub.hugging_face import INDEX_FILE, SINGLE_FILE
 from diamond.runtime.failures import DataError, as_data_error, format_reason
 from diamond.runtime.storage.files import open_atomic, remove_partials
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.weights.deferred import Deferred, defer
 
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
 LENGTH_BYTES = 8  # width of the header length at the start of a file
 MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
+PIECE_VALUES = 2**18  # about this many are converted and written at once
 METADATA_KEY = "__metadata__"
 # Valid JSON with the wrong structure raises one of the last three.
 READ_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError)
@@ -178,7 +180,7 @@ def write_tensors(
 
     Args:
         path: Output file, replaced if it exists.
-        tensors: Arrays by name.
+        tensors: Arrays by name. A `Deferred` one is held only while it is written.
         metadata: Optional strings to store in the header.
     """
     header: dict[str, Any] = {METADATA_KEY: dict(metadata)} if metadata else {}
@@ -187,7 +189,7 @@ def write_tensors(
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     for name in names:
         array, start = tensors[name], end
-        end += array.size * array.dtype.itemsize
+        end += array.nbytes
         header[name] = {
             "dtype": DTYPE_NAMES[np.dtype(array.dtype)],
             "shape": list(array.shape),
@@ -200,4 +202,14 @@ def write_tensors(
     with open_atomic(path) as file:
         file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)
         for name in names:
-            file.write(np.ascontiguousarray(tensors[name]).tobytes())
+            _write_values(file, defer(tensors[name]))
+
+
+def _write_values(file: BinaryIO, tensor: Deferred) -> None:
+    values = np.atleast_1d(tensor.read_uncast())
+    num_rows = 1 + PIECE_VALUES // max(values[:1].size, 1)
+    for start in range(0, len(values), num_rows):
+        # The cast copies in the order of the memory. Any transposing then happens in a
+        # piece that fits the processor's cache, which is several times faster.
+        piece = values[start : start + num_rows].astype(tensor.dtype)
+        file.write(np.ascontiguousarray(piece).tobytes())

@@ -66,7 +66,9 @@ def export(
     def warn(text: str) -> None:
         print_note(as_warning(text))
 
-    step = export_weights(run, to, adapter=adapter, dtype=dtype, warn=warn)
+    step = export_weights(
+        run, to, adapter=adapter, dtype=dtype, warn=warn, note=print_note
+    )
     if output_format == "json":
         print_json({"step": step, "file": str(to)})
     else:

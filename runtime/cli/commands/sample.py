@@ -83,7 +83,7 @@ def sample(
                 click.echo(chunk, nl=False)
         return
     prompt = "\n" if prompt is None else prompt
-    for chunk in sample_text(run, prompt, num_tokens, **settings):
+    for chunk in sample_text(run, prompt, num_tokens, print_note, **settings):
         click.echo(chunk, nl=False)
     click.echo()
 

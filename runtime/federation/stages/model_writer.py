@@ -19,6 +19,7 @@ from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.checkpoints.frozen import to_stored_name
 from diamond.runtime.checkpoints.parts import StreamedStore
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.stages.study import NamedLayouts, StageStudy
 from diamond.runtime.federation.study import count_bytes
@@ -26,6 +27,8 @@ from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
 from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import PIN_FILE
+from diamond.runtime.training.saving.saved_weights import PACKINGS
+from diamond.runtime.weights.deferred import Deferred, show_progress
 
 PART_BYTES = 64 * 2**20  # About this much of the frozen parameters is made at once.
 
@@ -69,6 +72,7 @@ class ModelWriter:
         meta: dict[str, Any],
         *,
         is_final: bool = False,
+        note: LogFn = no_log,
     ) -> None:
         """Saves a checkpoint, and writes each array before it asks for the next.
 
@@ -79,12 +83,13 @@ class ModelWriter:
             meta: The checkpoint's metadata.
             is_final: Whether to include the base, if this machine has its files and
                 the space. The run can then be read anywhere without them.
+            note: Is told the progress of that.
         """
         layouts = {**layouts, **self._made, "step": ("int32", ())}
         arrays = chain(arrays, [("step", np.asarray(step, np.int32))])
         if self._base and is_final and self._can_include_base(layouts):
             layouts |= self._base
-            arrays = chain(arrays, self._iter_base())
+            arrays = chain(arrays, self._iter_base(note))
         elif self._base:
             meta = meta | {OMITTED: self._describe_base()._asdict()}
         # These arrays take no memory, and only tell the store the shapes.
@@ -119,12 +124,17 @@ class ModelWriter:
         digests = {name: pin[name] for name in dtypes}
         return Omitted(str(session.root.resolve()), vocabulary, digests, dtypes)
 
-    def _iter_base(self) -> Iterator[tuple[str, Any]]:
-        scheme = self._study.session.scheme
-        for dotted, array in self._describe_base().read(scheme, self._run.path):
-            # A frozen parameter is also its own running average.
-            for name in (x for x in self._base if _to_dotted(x) == dotted):
-                yield name, array.reshape(self._base[name][1])
+    def _iter_base(self, note: LogFn) -> Iterator[tuple[str, Any]]:
+        """Yields the base's parameters, which are read only as they are written."""
+        job = self._study.job
+        packings = job.store.meta.get(PACKINGS, {})
+        base = self._describe_base().open(job.session.scheme, self._run.path, packings)
+        # A frozen parameter is also its own running average.
+        arrays = {
+            name: _add_replica_dims(base[_to_dotted(name)], shape)
+            for name, (_, shape) in self._base.items()
+        }
+        yield from show_progress(arrays, "adding the pretrained weights", note).items()
 
     def _iter_made(self) -> Iterator[tuple[str, Any]]:
         """Yields the frozen parameters that are not the base's, by their paths."""
@@ -143,6 +153,12 @@ class ModelWriter:
                 made = program.executables.init_selected(group, key)
                 for path, (_, shape) in group.items():
                     yield path, np.asarray(made.pop(path)).reshape(shape)
+
+
+def _add_replica_dims(tensor: Deferred, shape: tuple[int, ...]) -> Deferred:
+    """Returns a tensor in a `shape` that may have further leading dims of size 1."""
+    new = (np.newaxis,) * (len(shape) - len(tensor.shape))
+    return Deferred(shape, tensor.dtype, lambda index: tensor[index[len(new) :]][new])
 
 
 def _to_dotted(name: str) -> str:

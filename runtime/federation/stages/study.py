@@ -242,9 +242,11 @@ class StageStudy(BaseStudy):
             # All stages hold the model's variables, and several may hold a parameter.
             # The first of them supplies it.
             owner = 0 if field == "variables" else holders.get(path, [stage])[0]
-            is_weight = field in ("params", "average", "variables")
-            is_float = jnp.issubdtype(x.dtype, jnp.floating)
-            if not (is_weight and owner == stage and is_float):
+            # A packed parameter has bytes, whereas a variable of integers is a counter.
+            is_statistic = field == "variables" and jnp.issubdtype(
+                x.dtype, jnp.floating
+            )
+            if not (field in ("params", "average") or is_statistic) or owner != stage:
                 continue
             group = model.frozen if path in frozen else model.trained
             group[name] = x.dtype.name, x.shape

@@ -248,7 +248,7 @@ def write_hugging_face(
         ValueError: If `transformers` has no matching architecture, or `base_json`
             describes a different model.
     """
-    model = replace(model, vocabulary=len(tensors["embed"]))
+    model = replace(model, vocabulary=tensors["embed"].shape[0])
     config = build_config(model)
     if base_json is None:
         # Without explicit nulls, these would default to the IDs of Llama or GPT-2.

@@ -13,12 +13,14 @@ Mixtral and Qwen3 MoE store each expert as layers of its own, and Diamond stacks
 
 import math
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.weights.deferred import Deferred, Index, Weights, defer
 from diamond.runtime.weights.lazy import LazyStack, LazyTensor
 from diamond.runtime.weights.safetensors import Tensors
 
@@ -86,14 +88,26 @@ class ParamMapping(NamedTuple):
             return [array]
         return list(np.moveaxis(array, self.stack_dim, 0))
 
-    def to_hf(self, array: NDArray[Any]) -> Tensors:
-        """Converts the Diamond parameter to named Hugging Face tensors."""
-        shape = self.hf_shape
-        views = [
-            view.reshape(shape[::-1]).T if self.is_transposed else view.reshape(shape)
-            for view in self.unstack(array)
-        ]
-        return dict(zip(self.hf_names, views, strict=True))
+    def to_hf(self, parameter: Any) -> Weights:
+        """Returns the Hugging Face tensors, each of which reads only its own part."""
+        tensor, shape = defer(parameter), self.hf_shape
+        # These dims of the parameter tell its tensors apart.
+        dims = [0] if self.num_experts else []
+        if self.stack_dim is not None:
+            dims.append(len(dims) + self.stack_dim)
+
+        def read(place: tuple[int, ...], index: Index) -> NDArray[Any]:
+            region = [slice(None)] * len(tensor.shape)
+            for dim, position in zip(dims, place, strict=True):
+                region[dim] = slice(position, position + 1)
+            part = tensor.read_uncast(tuple(region))
+            if self.is_transposed:
+                return part.reshape(shape[::-1]).T[index]
+            return part.reshape(shape)[index]
+
+        places = np.ndindex(*(tensor.shape[dim] for dim in dims))
+        parts = (Deferred(shape, tensor.dtype, partial(read, x)) for x in places)
+        return dict(zip(self.hf_names, parts, strict=True))
 
 
 def map_params(model: Transformer) -> Iterator[ParamMapping]:

@@ -5,7 +5,7 @@ checkpoints then hold only what was trained, and their metadata has the digests 
 rest. Whoever needs the whole model reads the rest from a copy with those digests.
 """
 
-from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -22,8 +23,10 @@ from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.start import add_tokens
+from diamond.runtime.weights.deferred import Deferred, Index, Weights
 from diamond.runtime.weights.downloads import read_weights
 from diamond.runtime.weights.lazy import LazyTensor, release_pages
+from diamond.runtime.weights.quantize import pack_lazily
 
 OMITTED = "omitted"
 
@@ -43,8 +46,10 @@ class Omitted(NamedTuple):
     digests: dict[str, str]
     dtypes: dict[str, str]
 
-    def read(self, scheme: Scheme, run_dir: Path) -> Iterator[tuple[str, NDArray[Any]]]:
-        """Yields the omitted parameters one by one, with their dotted names.
+    def open(self, scheme: Scheme, run_dir: Path, packings: dict[str, Any]) -> Weights:
+        """Returns the omitted parameters by their dotted names, each `Deferred`.
+
+        They are rounded as the sites have rounded them, by the checkpoint's `packings`.
 
         Raises:
             DataError: If the base or one of its files is missing or corrupt.
@@ -53,9 +58,15 @@ class Omitted(NamedTuple):
         tensors = self._find(scheme, run_dir)
         if (count := self.vocabulary - tensors["embed"].shape[0]) > 0:
             tensors = add_tokens(tensors, count, scheme.train)
+        opened = {}
         for name, dtype in self.dtypes.items():
-            yield name, np.array(tensors[name][()], jnp.dtype(dtype), order="C")
-            release_pages(tensors[name])
+            tensor = tensors[name]
+            if fields := packings.get(name.replace(".", "/")):
+                tensor = pack_lazily(tensor, Packing(*fields))
+            opened[name] = Deferred(
+                tensor.shape, jnp.dtype(dtype), partial(_copy, tensor)
+            )
+        return opened
 
     def _find(self, scheme: Scheme, run_dir: Path) -> dict[str, LazyTensor]:
         """Opens the first sound copy of the base, or says what the first one lacks."""
@@ -93,3 +104,11 @@ class Omitted(NamedTuple):
             return from_hugging_face(
                 scheme.model, base.path, tensors, absent=shards.list_absent()
             )
+
+
+def _copy(tensor: LazyTensor, index: Index) -> NDArray[Any]:
+    """Reads a region, and leaves none of its file in this process's memory."""
+    # Only a view of the file is read-only, and so gets copied.
+    values: NDArray[Any] = np.require(tensor[index], requirements="W")
+    release_pages(tensor)
+    return values

@@ -35,6 +35,7 @@ from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.background import run_in_background
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.saving.saved_weights import PACKINGS
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # Importing `Session` at run time would load the code of all models, which the training
@@ -243,6 +244,8 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
     meta = identity.describe_run(session.scheme, layout, digests, session.user_parts)
     if (path := session.task.block_use.path) != BLOCKS:
         meta[stacks.PATH_KEY] = path
+    if packings := session.task.packings:
+        meta[PACKINGS] = {path: [*packing] for path, packing in packings.items()}
     return meta
 
 

@@ -12,7 +12,8 @@ from flax import nnx
 import diamond
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
+from diamond.runtime.inference.merging import convert_weights
+from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.weights.safetensors import read_tensors
 from tests.runtime.weights.test_start import named
 
@@ -148,7 +149,7 @@ def test_merged_or_alone(root, tmp_path) -> None:
     start = read_tensors(root / WEIGHTS)
     assert merged.keys() == start.keys()
     assert all(map(is_adapter_param, alone))
-    again = merge_adapters({**start, **alone}, LORA)
+    again = convert_weights({**start, **alone}, scheme.train)
     for name, array in merged.items():
         np.testing.assert_allclose(again[name], array, atol=1e-6)
     assert not np.array_equal(

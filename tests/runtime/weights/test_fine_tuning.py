@@ -12,8 +12,9 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 import diamond
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.models.adapters import adapt_model, merge_adapters
+from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.runtime.tasks.test_groups import (
     LM,
@@ -86,8 +87,8 @@ def test_adapters_compute_what_the_merged_weights_do(name):
     shapes = jax.eval_shape(adapted.init, jax.random.key(0))
     params = jax.tree.map(lambda x: rng.normal(0, 0.3, x.shape).astype("f"), shapes)
     tensors = flatten_mapping(params, sep=".")
-    merged = merge_adapters(tensors, train.adapt)
-    assert all((x is not tensors[k]) == ("kernel" in k) for k, x in merged.items())
+    merged = jax.tree.map(np.asarray, convert_weights(tensors, train))
+    assert all((x != tensors[k]).any() == ("kernel" in k) for k, x in merged.items())
     expected = jax.jit(functionalize(model).apply)(
         unflatten_mapping(merged, sep="."), X
     )
@@ -200,7 +201,7 @@ def test_a_new_head_beside_adapters_reaches_every_result(load, tmp_path, capsys)
         )
         tensors = {name: np.array(x[()]) for name, x in read_tensors(file).items()}
         assert ("embed.kernel" in tensors) != adapter
-        merged = merge_adapters(base | tensors, scheme.train.adapt)
+        merged = jax.tree.map(np.asarray, convert_weights(base | tensors, scheme.train))
         outputs = functionalize(Own).apply(unflatten_mapping(merged, sep="."), X)
         np.testing.assert_allclose(outputs, logits, atol=1e-5)
 

@@ -146,7 +146,14 @@ class _Collection:
         meta = shelf.meta | {MODEL_HISTORY: self._entry[1]}
         shelf.store.best_step = self._step
         try:
-            shelf.writer.save(self._step, layouts, iter_arrays(), meta, is_final=True)
+            shelf.writer.save(
+                self._step,
+                layouts,
+                iter_arrays(),
+                meta,
+                is_final=True,
+                note=self._reception.note,
+            )
         except parcels.DamagedParcelError as error:
             [upload] = (x for x in uploads if x.has_failed)
             upload.source.file.truncate(0)

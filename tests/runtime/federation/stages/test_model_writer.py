@@ -8,7 +8,7 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.checkpoints import leaves
+from diamond.runtime.checkpoints import leaves, orbax_writer
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_copies import offer_base
@@ -26,12 +26,13 @@ STAGES = "mesh { site = 2 }\nparallelism { pipeline(microbatches = 2) over site 
 PADDED = 'groups = [group(paths = ["embed", "head/kernel"], frozen = true)]'
 
 
-def write_scheme(root, model="", train=""):
+def write_scheme(root, model="", train="", lora=""):
     root.mkdir()
     write_chat_project(root, STAGES)
     split_weights(root / "base")
     path = root / "chat.diamond"
     text = path.read_text().replace("context = 8", f"context = 8; {model}")
+    text = text.replace("rank = 1", f"rank = 1{lora}")
     path.write_text(text.replace("steps = 2", f"steps = 2; {train}"))
     return diamond.load(path)
 
@@ -71,6 +72,7 @@ def assert_has_weights(run_dir, expected):
     "settings",
     [
         (),
+        ("", "precision = bf16", ", base = nf4"),
         pytest.param(
             (
                 "vocabulary = 13",
@@ -79,9 +81,11 @@ def assert_has_weights(run_dir, expected):
             marks=pytest.mark.slow,
         ),
     ],
-    ids=["plain", "padded"],
+    ids=["plain", "packed", "padded"],
 )
-def test_only_the_final_model_includes_the_base(settings, tmp_path):
+def test_only_the_final_model_includes_the_base(settings, tmp_path, monkeypatch):
+    # The larger arrays are then written in parts, of which the last is shorter.
+    monkeypatch.setattr(orbax_writer, "PIECE_BYTES", 200)
     save, weights = open_writer(
         tmp_path / "old", write_scheme(tmp_path / "old", *settings)
     )
@@ -90,6 +94,9 @@ def test_only_the_final_model_includes_the_base(settings, tmp_path):
     root = (tmp_path / "old").rename(tmp_path / "new")
     copy = root / "run/checkpoints/step-00000001"
     assert_has_weights(copy, weights)
+    for source, name in ((copy, "omitted"), (root / "run", "whole")):
+        diamond.export(source, tmp_path / name)
+    np.testing.assert_equal(*(read_tensors(tmp_path / x) for x in ("omitted", "whole")))
 
     damage_tensor(root / "base", "lm_head.weight", "1.safetensors")
     with pytest.raises(SetupError, match=r"`head.kernel` in .*1.safetensors differs"):

@@ -1,0 +1,83 @@
+"""Turns the weights of a run into those of a plain model, without reading them yet.
+
+A run may hold its frozen parameters in few bits, and its adapters have learned to fit
+these rounded values. So the adapters are added to the decoded kernels, and not to those
+of the pretrained model's files. The result is the model whose loss the run reported.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.models.adapters import is_adapter_param
+from diamond.runtime.weights.deferred import Deferred, Index, Weights
+
+
+def convert_weights(
+    tensors: Weights,
+    train: Train,
+    narrow: Mapping[str, Packing | None] = {},
+    dtype: Any = None,
+    *,
+    merges: bool = True,
+) -> Weights:
+    """Decodes a run's tensors, merges any adapters, and casts the result.
+
+    Args:
+        tensors: The parameters and batch statistics, by dotted path.
+        train: The settings that they were trained with.
+        narrow: The parameters that the run has held in few bits, with any packing.
+        dtype: The type of the result. By default, those parameters get the type of the
+            trained ones, and all else keeps its type.
+        merges: Whether to add the adapters to their kernels, or to keep them apart.
+    """
+    lora = train.adapt if merges else None
+    wide = np.float64 if train.precision == "fp64" else np.float32
+    converted = {}
+    for name, tensor in tensors.items():
+        if lora and is_adapter_param(name):
+            continue
+        if packing := narrow.get(name):
+            tensor = _unpack(tensor, packing)
+        own = wide if name in narrow else tensor.dtype
+        leaf = name.rpartition(".")[2]
+        a, b = (
+            tensors.get(f"{name.removesuffix(leaf)}{ADAPTER_KEY}.{x}") for x in "ab"
+        )
+        if lora and a is not None and leaf in ("kernel", "weight"):
+            # PyTorch's `weight` has its outputs first.
+            factors = (a, b) if leaf == "kernel" else (b, a)
+            tensor = _merge(tensor.astype(own), lora.alpha / lora.rank, *factors)
+        # The cast comes last, so that a merged value is rounded only once.
+        converted[name] = tensor.astype(dtype or own)
+    return converted
+
+
+def _unpack(data: Any, packing: Packing) -> Deferred:
+    def read(index: Index) -> Any:
+        assert index[packing.dim] == slice(None)  # No export divides a kernel's inputs.
+        return packing.unpack(data[index])
+
+    return Deferred(packing.unpack_shape(data.shape), np.dtype(np.float32), read)
+
+
+def _merge(kernel: Any, scale: float, left: Any, right: Any) -> Deferred:
+    """Adds the product of `[*stack, *rows, rank]` and `[*stack, rank, *columns]`."""
+    num_stack_dims = left.ndim + right.ndim - 2 - len(kernel.shape)
+
+    def read(index: Index) -> Any:
+        rows = index[: left.ndim - 1]
+        columns = (*index[:num_stack_dims], slice(None), *index[len(rows) :])
+        a, b, values = left[rows], right[columns], kernel[index]
+        stack, rank = a.shape[:num_stack_dims], a.shape[-1]
+        merged = a.reshape(*stack, -1, rank) @ b.reshape(*stack, rank, -1)
+        # Computing in place spares two more arrays of the kernel's size.
+        merged *= scale
+        merged += values.reshape(merged.shape)
+        return merged.reshape(values.shape)
+
+    return Deferred(kernel.shape, kernel.dtype, read)
