@@ -55,6 +55,7 @@ class WireFormat:
         tensors = plan.tensors
         self._codec = codec = make_codec(replicas.compression)
         self._shapes = to_shapes(tensors)
+        self._dtype = jnp.result_type(*self._shapes)  # Frozen ones may be narrower.
         # Gradients that the codec skips are sent as they are. All others are packed
         # into one flat bucket and compressed together.
         pushed = frozenset(i for i, t in enumerate(tensors) if t.needs_gradient)
@@ -79,7 +80,7 @@ class WireFormat:
         """Returns the zero error feedback residual, or None if the codec uses none."""
         if not (self._codec.feedback and self._compressed):
             return None
-        return np.zeros(self._bucket.size, self._shapes[0].dtype)
+        return np.zeros(self._bucket.size, self._dtype)
 
     def encode(
         self, gradients: Tree, variables: Tree, residual: State, shard_id: int
@@ -103,7 +104,7 @@ class WireFormat:
         num_encoded = self._treedef.num_leaves
         payload, gradients = jax.tree.unflatten(self._treedef, arrays[:num_encoded])
         if self._compressed:
-            vector = self._codec.decode(payload, self._shapes[0].dtype)
+            vector = self._codec.decode(payload, self._dtype)
             template = select_leaves(self._shapes, self._compressed)
             gradients = merge_leaves(gradients, unpack(vector, self._bucket, template))
         gradients = merge_leaves(gradients, jax.tree.map(jnp.zeros_like, self._shapes))

@@ -62,8 +62,10 @@ def _make_exchanges(plan: Plan, agreement: Agreement) -> Iterator[Exchange]:
         leaves = tuple(leaf for leaf in fragment if is_exchanged[leaf])
         if not leaves and rule.subject == "parameters":
             # Keep the round even for a fully frozen fragment, because variables such as
-            # batch statistics may be averaged in it.
-            leaves = fragment
+            # batch statistics may be averaged in it. No rule can average weights in few
+            # bits, though.
+            dtypes = {plan.tensors[leaf].dtype for leaf in fragment}
+            leaves = fragment if dtypes.isdisjoint(("uint8", "bfloat16")) else ()
         if not leaves:
             continue
         yield Exchange(

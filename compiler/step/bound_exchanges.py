@@ -137,7 +137,9 @@ def bind_exchange(
     # The state keys appear in checkpoints, so their format must not change.
     fragment = f".{exchange.fragment}" if exchange.fragment else ""
     subject = f"{agreement.axis}.{exchange.subject}"
-    is_last_fragment = exchange.fragment == count_fragments(agreement) - 1
+    # A frozen fragment may have no exchange.
+    fragments = (x.fragment for x in plan.exchanges if x.agreement == agreement)
+    is_last_fragment = all(index <= exchange.fragment for index in fragments)
     mixer = make_mixer(agreement.centralization, agreement.compression, context)
     if isinstance(centralization, AllReduce) and centralization.is_robust:
         wire = with_median(wire)

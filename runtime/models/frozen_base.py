@@ -62,8 +62,6 @@ def narrow_base(module: M, train: Train, axes: ModelAxes = UNSHARDED) -> M:
         local_size = axes.local_size(dims[stop - 1] if is_built_in else "mlp", size)
         block = math.gcd(local_size, FORMATS[name].group) if name in FORMATS else 1
         packings[path] = Packing(name, stop - 1 - kernel.ndim, block, stop - start)
-        if axes.tensor and local_size == size:
-            _keep_whole(kernel, stop - 1)
     _check_packings(name, packings, trained, locate_blocks(module)[0])
     return pack_base(module, packings, train.precision)
 
@@ -97,14 +95,6 @@ def _iter_kernels(module: nnx.Module) -> Iterator[tuple[str, Any, int, int]]:
             layer, Dense | nnx.Linear | nnx.LinearGeneral
         ):
             yield path, param, *find_input_dims(layer)
-
-
-def _keep_whole(kernel: Any, dim: int) -> None:
-    """Keeps `tensor` from sharding a dim whose bytes it divides, but not its values."""
-    if dims := read_dim_names(kernel):
-        kernel.set_metadata(dims=(*dims[:dim], "blocks", *dims[dim + 1 :]))
-    if getattr(kernel, "torch_sharded_dim", None) == dim:
-        kernel.set_metadata(torch_sharded_dim=None)
 
 
 def _check_packings(

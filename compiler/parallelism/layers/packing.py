@@ -74,12 +74,13 @@ def quantize(name: str, rows: Array, step: int) -> tuple[Array, Array]:
     xp, (levels, group, _) = _find_library(rows), FORMATS[name]
     x = xp.pad(rows.astype(np.float32).ravel(), (0, -rows.size % group))
     x = x.reshape(-1, group)
-    largest = abs(x).max(axis=1, keepdims=True)
+    # Positive floats sort like their bits, which NumPy compares twice as fast.
+    largest = abs(x).view(np.int32).max(axis=1, keepdims=True)
     if name == "mxfp4":
         # The mask keeps the exponent, so the scale is a power of two.
-        scales = (largest.view(np.uint32) & 0x7F800000).view(np.float32) / 4
+        scales = (largest & 0x7F800000).view(np.float32) / 4
     else:
-        scales = largest / np.nanmax(levels)
+        scales = largest.view(np.float32) / np.nanmax(levels)
     x = x * (1 / xp.maximum(scales, np.finfo(np.float32).tiny))
     if name == "nf4":
         codes = _find_nearest(x, levels)

@@ -1,0 +1,62 @@
+"""The formats of frozen kernels, against their definitions."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from diamond.compiler.parallelism.layers.packing import (
+    FORMATS,
+    Packed,
+    Packing,
+    apply_kernel,
+)
+from diamond.runtime.weights import quantize
+from diamond.runtime.weights.lazy import LazyStack
+
+
+def round_slowly(name, rows):
+    """Rounds `[outputs, inputs]` value by value, in groups that run across the rows."""
+    levels, size, _ = FORMATS[name]
+    levels, values = levels[np.isfinite(levels)], rows.ravel()
+    rounded = []
+    for group in np.split(values, range(size, len(values), size)):
+        scale = abs(group).max() / levels.max()
+        if name == "mxfp4" and scale:
+            scale = np.float32(2 ** np.floor(np.log2(abs(group).max())) / 4)
+        choices = levels * scale
+        rounded += [choices[abs(choices - x).argmin()] for x in group]
+    return np.reshape(rounded, rows.shape)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize(("inputs", "block"), [(96, 32), (18, 2), (7, 1)])
+def test_each_value_gets_its_nearest_level(name, inputs, block, monkeypatch):
+    monkeypatch.setattr(quantize, "_CHUNK_VALUES", 1)
+    parts = np.random.default_rng(0).standard_normal((2, 35, 3 * inputs), np.float32)
+    parts[0, :4] = 0
+    # The kernel has two dims of inputs, and stacks two stored matrices behind them.
+    stack = LazyStack([x.T.reshape(3, inputs, -1) for x in parts], dim=2)
+    packing = Packing(name, dim=-3, block=block, input_dims=2)
+    packed = quantize.pack_lazily(stack, packing)
+    assert packed.shape == packed[()].shape == packing.pack_shape(stack.shape)
+    found = packing.unpack(packed[()]).reshape(3 * inputs, 2, -1).transpose(1, 2, 0)
+    np.testing.assert_array_equal(found, [round_slowly(name, x) for x in parts])
+
+
+def test_a_value_takes_half_a_bit_beside_its_code():
+    sizes = {
+        name: 8 * Packing(name, -1, each.group).pack(np.ones((2, 64))).nbytes / 128
+        for name, each in FORMATS.items()
+    }
+    assert sizes == {"nf4": 4.5, "int8": 8.5, "fp8": 8.5, "mxfp4": 4.5}
+
+
+def test_a_product_keeps_only_the_codes_for_its_gradient():
+    packing = Packing("nf4", -2, 64)
+    data = packing.pack(np.random.default_rng(0).standard_normal((64, 5)))
+    kernel, x = Packed(jnp.asarray(data), packing, jnp.float32), jnp.eye(64)
+    y, pull_back = jax.vjp(lambda x: apply_kernel(jnp.matmul, x, kernel), x)
+    np.testing.assert_array_equal(y, packing.unpack(data))
+    assert sum(saved.nbytes for saved in jax.tree.leaves(pull_back)) == data.nbytes
+    np.testing.assert_array_equal(pull_back(jnp.eye(64, 5))[0][:5], y.T)
