@@ -20,7 +20,9 @@ def format_group(group: GroupStatus) -> list[str]:
 
 def _describe_pace(group: GroupStatus) -> str:
     if not group.is_training:
-        return "training waits until all stages are there"
+        absent = (x for x in group.sites if x.state in ("away", "preparing"))
+        names = [f"site {_label(x)}" for x in absent] or ["the sites' checkpoints"]
+        return f"training waits for {' and '.join(names)}"
     if (pace := group.pace) is None:
         return "who sets the pace is not known until every site has reported its times"
     share = f"{pace.share:.0%} of a step of {format_seconds(pace.step_seconds)}"

@@ -341,7 +341,7 @@ def _read_members(run_dir: Path, num_ranks: int) -> tuple[list[MemberStatus], in
             members = [MemberStatus(rank) for rank in range(num_ranks)]
         if type(step) is not int:
             continue
-        if name in ("begun", "saved"):
+        if name in ("started", "begun", "saved"):
             saved_step = step
         ranks = event.get("places", [event.get("place")])
         for member in members:
@@ -359,11 +359,12 @@ def _read_coordinated_step(run_dir: Path) -> int:
 
     The log of metrics has only every tenth step, which is far behind if a step takes
     minutes. The log of events has each: `met` with its `losses`, and after a start or a
-    rollback `begun` with the run's `steps`.
+    rollback `begun` with the run's `steps`. Until then, `started` has the step from
+    which the sites will go on, beside the `least` number of them.
     """
     with contextlib.suppress(OSError):
         events = iter_records(
-            run_dir / EVENTS_FILE, ("losses", "steps"), backwards=True
+            run_dir / EVENTS_FILE, ("losses", "steps", "least"), backwards=True
         )
         return next((event["step"] for event in events), 0)
     return 0

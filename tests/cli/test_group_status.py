@@ -24,6 +24,8 @@ from diamond.runtime.federation.network.arrivals import Arrivals
 from diamond.runtime.federation.protocol import Fail, Pace, SiteDone
 from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.site import pace
+from diamond.runtime.storage.event_log import EventLog
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import read_presence, write_presence
 from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.stages import write_scheme
@@ -103,9 +105,21 @@ def test_a_replica_with_an_absent_site_is_out(group, call):
     assert "0 0 of replica 0 waiting" in text and "replica 0 is out" in text
     assert "the device of site 5 sets the pace" in text
     assert "2 2 of replica 0 waiting" in text
-    assert "training waits" in group.show(call, least=6)  # There is no quorum.
+    assert "waits for site 1\n" in group.show(call, least=6)  # There is no quorum.
     del group.reception.guests[3]
     assert "waiting  0/7" in (text := group.show(call)) and "is out" not in text
+    assert "training waits for site 1 and site 3" in text
+
+
+def test_a_start_from_an_earlier_step_shows_at_once(group, call):
+    RunDirectory(group.folder).write_info("tiny", 7, None, 6)
+    group.reception.guests[0].has_agreed = True
+    with EventLog(group.folder) as log:
+        log.write("met", {"step": 5, "losses": [1.0]}, flush=True)
+        log.write("saved", {"step": 4}, flush=True)
+        log.write("started", {"sites": 6, "least": 3, "step": 2}, flush=True)
+    [status] = json.loads(group.show(call, "--format", "json"))
+    assert (status["step"], status["checkpoint"]) == (2, 2)
 
 
 @pytest.mark.parametrize("damage", [{"place": 1}, {"up": [1]}, {"device": "\x1b"}])

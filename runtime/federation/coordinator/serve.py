@@ -329,6 +329,7 @@ def _train(
     scheme, record = study.session.scheme, reception.record
     transport = serving.open_transport(study, reception, min_sites, options.patience)
     saved_steps = [step for step, _ in record.saved]
+    resume_step = max(saved_steps, default=0)
 
     def should_stop() -> bool:
         if len(signals) > 1 or (signals and not transport.is_training):
@@ -342,7 +343,7 @@ def _train(
             scheme,
             study.session.step_examples,
             progress,
-            resume_step=max(saved_steps, default=0),
+            resume_step=resume_step,
             callback=options.log,
             rate_at=study.session.make_rate_reader(),
             hosted=serving.hosted,
@@ -372,7 +373,7 @@ def _train(
                 progress.note(shortage)
 
         start.log_changes(journal.metrics_log)
-        log_event("started", sites=study.num_sites, least=min_sites)
+        log_event("started", sites=study.num_sites, least=min_sites, step=resume_step)
         controller = journal.make_controller(saved_steps, {"left_out": record.left_out})
         reception.memos = MemoSource(record, controller, study.num_stages, run.path)
         run_event_loop(

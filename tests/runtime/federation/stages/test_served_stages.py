@@ -161,6 +161,7 @@ def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch)
     study.train()
     run = read_served_run(study)
     assert [event["step"] for event in run.select("begun")] == [0, 2, 4]
+    assert [event["step"] for event in run.select("started")] == [0, 4]
     assert compiled == {0: 1, 1: 2}
     run.assert_equal_to_mesh()
 
