@@ -5,9 +5,15 @@ it. A site that lacks one can get it from the same stage of another replica, or 
 coordinator's copy, so a start needs each stage in only one of those places.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.reception import Reception
+from diamond.runtime.federation.expectations import shorten_saved
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.notes import as_warning
 
 Entry = list[Any]
 
@@ -27,6 +33,82 @@ class PendingSave:
     is_restored: bool
     savers: set[int] = field(default_factory=set)
     seconds: float = 0.0
+
+
+class StageCheckpoints:
+    """Follows the starts and the saves of a pipeline's sites.
+
+    Attributes:
+        start: The checkpoint from which training has last started, if any.
+        pending: The saves since then that have not ended, by step.
+    """
+
+    def __init__(self, study: StageStudy, reception: Reception) -> None:
+        self._study = study
+        self._reception = reception
+        self.start: Entry | None = None
+        self.pending: dict[int, PendingSave] = {}
+        self._awaited: list[int] = []  # The user knows that a start waits for these.
+
+    def choose(
+        self, guests: Iterable[Guest], copied: Sequence[Entry]
+    ) -> tuple[Entry | None, list[int]]:
+        """Returns the result of `choose_start` for what these sites have."""
+        held = {guest.site: guest.saved or [] for guest in guests}
+        stages = [*map(self._study.list_replicas, range(self._study.num_stages))]
+        return choose_start(self._reception.record.saved, copied, held, stages)
+
+    def note_awaited(self, sites: list[int], step: int) -> None:
+        """Tells the user, once, which sites the start from `step` waits for."""
+        if sites and sites != self._awaited:
+            self._reception.note(
+                f"waiting for site {self._reception.label(*sites)}, which may have "
+                f"step {step:,}; if its disk is lost, invite another machine in its "
+                "place"
+            )
+        self._awaited = sites
+
+    def start_from(self, entry: Entry | None, step: int) -> None:
+        """Records a start, and forgets all later checkpoints."""
+        record = self._reception.record
+        if record.saved and (last := record.saved[-1][0]) > step:
+            lost = f"a stage of step {last:,} is lost, so all go back to step {step:,}"
+            self._reception.note(as_warning(lost))
+        earlier = [x for x in record.saved if x[0] < step]
+        record.saved = [*earlier, entry] if entry else earlier
+        self._reception.save_record()
+        self.start = entry
+        self.pending = {}
+
+    @property
+    def unwritten(self) -> list[int]:
+        """The steps whose checkpoints the sites are still writing."""
+        return [step for step, save in self.pending.items() if not save.is_restored]
+
+    def note_saved(self, guest: Guest, entry: Entry, seconds: float) -> None:
+        """Notes that a site has written a checkpoint, unless the run has left it."""
+        if (save := self.pending.get(entry[0])) and save.entry == entry:
+            save.savers.add(guest.site)
+            save.seconds = max(save.seconds, seconds)
+            if not save.is_restored:
+                guest.saved = shorten_saved([*(guest.saved or ()), entry])
+
+    def pop_ended(
+        self, training: Sequence[tuple[int, float]]
+    ) -> Iterator[tuple[PendingSave, bool]]:
+        """Yields each save that no site still owes, and whether enough teams have it.
+
+        `training` has each site that trains, with the first step that it saves.
+        """
+        study = self._study
+        for step, save in sorted(self.pending.items()):
+            if not {site for site, first in training if first <= step} <= save.savers:
+                return
+            num_whole = len(list_whole_teams(save.savers, study.num_stages))
+            is_complete = num_whole >= (1 if study.quorum else study.num_replicas)
+            if not (is_complete or training):
+                return  # A site that rolls back may still report it.
+            yield self.pending.pop(step), is_complete
 
 
 def list_whole_teams(sites: Collection[int], num_stages: int) -> list[int]:

@@ -27,20 +27,14 @@ from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.stage_checkpoints import (
     Entry,
     PendingSave,
-    choose_start,
+    StageCheckpoints,
     list_whole_teams,
 )
 from diamond.runtime.federation.coordinator.transport import Member, SiteTransport
-from diamond.runtime.federation.expectations import (
-    EXPECT_READY,
-    Expected,
-    expect_done,
-    shorten_saved,
-)
+from diamond.runtime.federation.expectations import EXPECT_READY, Expected, expect_done
 from diamond.runtime.federation.network.site import MAX_RETRY_SECONDS
 from diamond.runtime.federation.stages.posts import Allowance
 from diamond.runtime.federation.stages.study import StageStudy
-from diamond.runtime.system.notes import as_warning
 
 # Beside the posts of two steps and the batches of a round, a site's queue may hold this
 # many other messages.
@@ -83,12 +77,10 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             study.get_exchanges(stage)
         self._heard_at = self.now()
         self.copies = CopyKeeper(study, reception)
-        self._saves: dict[int, PendingSave] = {}  # by step
-        self._start: Entry | None = None
+        self._checkpoints = StageCheckpoints(study, reception)
         self._supplied: tuple[int, ...] = ()  # These replicas lacked that checkpoint.
         self._unsupplied: dict[int, Entry] = {}  # Each member has failed to get this.
         self._short_at = self.now()  # This is when too few sites were last in contact.
-        self._awaited: list[int] = []  # The user knows that a start waits for these.
 
     @contextlib.contextmanager
     def closing(self, is_hurried: Callable[[], bool]) -> Iterator[None]:
@@ -111,11 +103,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
     ) -> tuple[Entry | None, list[int]]:
         """Chooses by what some `sites` have, by default those that wait for a start."""
         sites = sites or {x.guest.site: x for x in self._members.values() if x.is_idle}
-        held = {site: x.guest.saved or [] for site, x in sites.items()}
-        stages = [*map(self._study.list_replicas, range(self._study.num_stages))]
-        return choose_start(
-            self._record.saved, self.copies.list_entries(), held, stages
-        )
+        guests = (x.guest for x in sites.values())
+        return self._checkpoints.choose(guests, self.copies.list_entries())
 
     def find_start(self) -> tuple[int, int]:
         """Chooses the newest checkpoint of which each stage may still be somewhere."""
@@ -125,25 +114,14 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
     def find_holders(self, ready: list[int], step: int) -> list[int]:
         """Returns the teams that start at once, and forgets all later checkpoints."""
         (entry, awaited), record = self._choose_start(), self._record
-        if awaited and awaited != self._awaited:
-            self._note(
-                f"waiting for site {self._label(*awaited)}, which may have step "
-                f"{step:,}; if its disk is lost, invite another machine in its place"
-            )
-        self._awaited, size = awaited, self._study.num_stages
+        self._checkpoints.note_awaited(awaited, step)
+        size = self._study.num_stages
         is_first = not (self._history or record.saved)
         is_short = is_first and len(ready) * size < self._reception.num_to_start
         if awaited or is_short or (record.saved and not entry):
             return []
-        if record.saved and (last := record.saved[-1][0]) > step:
-            lost = f"a stage of step {last:,} is lost, so all go back to step {step:,}"
-            self._note(as_warning(lost))
-        record.saved = [x for x in record.saved if x[0] < step] + (
-            [entry] if entry else []
-        )
-        self._reception.save_record()
+        self._checkpoints.start_from(entry, step)
         self.copies.discard_after(step)
-        self._start, self._saves = entry, {}
         guests = (x.guest for x in self._members.values())
         whole = list_whole_teams(
             {x.site for x in guests if entry in (x.saved or ())}, size
@@ -203,7 +181,9 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         study, given = self._study, message.instruction
         if given.restores or given.catches_up:
             site.lacking = (
-                self._start if given.restores else [given.step, self._history]
+                self._checkpoints.start
+                if given.restores
+                else [given.step, self._history]
             )
         if given.restores and not given.catches_up:
             site.first_save = given.step
@@ -236,7 +216,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         site.allowance.grant(message, only_sent=True)
         if given.saves:
             save = PendingSave([given.step, self._history], given.restores)
-            self._saves.setdefault(given.step, save)
+            self._checkpoints.pending.setdefault(given.step, save)
             # If a fast team saved again before a slow one had, its sites could delete
             # the only checkpoint that all have.
             self._timer.note_pause(math.inf, now)
@@ -285,7 +265,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         super()._follow_up(min(self._members, default=0))
         for member, site in [*self._members.items()]:
             guest = site.guest
-            if site.lacking and site.lacking[0] not in self._list_unwritten():
+            if site.lacking and site.lacking[0] not in self._checkpoints.unwritten:
                 self._release(site)
                 if site.lacking and not self.copies.supply(guest, site.lacking):
                     self._give_up_supply(member, site.guest, site.lacking)
@@ -327,9 +307,6 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         )
         reason = f"lacks its stage's checkpoint of step {entry[0]:,}"
         self._reception.drop(guest, f"{reason}, and nobody can send it: {advice}")
-
-    def _list_unwritten(self) -> list[int]:
-        return [step for step, save in self._saves.items() if not save.is_restored]
 
     def _watch_hangs(self) -> None:
         """Drops a site whose device or disk hangs, although its heartbeats go on.
@@ -378,7 +355,10 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             return None
         self._heard_at = self.now()
         if isinstance(message, Saved):
-            self._note_saved(site, message.step)
+            entry = [message.step, site.history]
+            self._checkpoints.note_saved(
+                site.guest, entry, self.now() - site.instructed_at
+            )
             return None
         if not (site.is_training or isinstance(message, Measured)):
             return None  # It was sent before a rollback.
@@ -397,34 +377,18 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
                 return None
         return super()._translate(member, site, message)
 
-    def _note_saved(self, site: _Stage, step: int) -> None:
-        """Notes that a site has written a checkpoint, unless the run has left it."""
-        if (save := self._saves.get(step)) and save.entry[1] == site.history:
-            save.savers.add(site.guest.site)
-            save.seconds = max(save.seconds, self.now() - site.instructed_at)
-            if not save.is_restored:
-                older = site.guest.saved or ()
-                site.guest.saved = shorten_saved([*older, save.entry])
-
     def _complete_saves(self) -> None:
         """Records each checkpoint that all remaining teams have written."""
-        training = [x for x in self._members.values() if x.is_training]
-        for step, save in sorted(self._saves.items()):
-            due = {x.guest.site for x in training if x.first_save <= step}
-            if not due <= save.savers:
-                return
-            num_whole = len(list_whole_teams(save.savers, self._study.num_stages))
-            if num_whole >= (1 if self._study.quorum else self._config.num_ranks):
+        training = (x for x in self._members.values() if x.is_training)
+        first_saves = [(x.guest.site, x.first_save) for x in training]
+        for save, is_complete in self._checkpoints.pop_ended(first_saves):
+            step, history = save.entry
+            if is_complete:
                 if not save.is_restored:
-                    best = self._controller.best_step
-                    self._record_checkpoint(step, save.entry[1], best)
+                    self._record_checkpoint(step, history, self._controller.best_step)
                 self._deliveries.append((min(save.savers), Saved(step)))
-            elif not training:
-                return  # A site that rolls back may still report it.
-            del self._saves[step]
-            self._timer.note_pause(
-                math.inf if self._saves else save.seconds, self.now()
-            )
+            seconds = math.inf if self._checkpoints.pending else save.seconds
+            self._timer.note_pause(seconds, self.now())
 
     def _follow_up(self, member: int) -> None:
         """Leaves the end to `_watch_sites`, as a loss may first have to undo it."""
