@@ -12,7 +12,6 @@ An *exchange* is a scheduled averaging of gradients or parameters over a mesh
 axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 
@@ -34,14 +33,11 @@ from diamond.compiler.islands.split_jaxpr import (
     StartedCall,
     is_abstract,
 )
-from diamond.compiler.parallelism.layers.fused_attention import (
-    declare_derivatives,
-    list_choices,
-)
+from diamond.compiler.parallelism.layers.fused_attention import declare_derivatives
 from diamond.compiler.passes.count_memory import list_gradient_tensors
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.attention import describe_slow_attention
+from diamond.compiler.program.attention import warn_of_slow_attention
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import make_partitioned_gradient
@@ -260,10 +256,8 @@ class StepHalves:
         derivatives = declare_derivatives(self.context.task.has_own_derivatives)
         with promise_manual_devices(kind), derivatives:
             closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
-        if device.platform != "cpu" and (
-            slow := describe_slow_attention(list_choices(closed_jaxpr.jaxpr))
-        ):
-            warnings.warn(slow, RuntimeWarning, stacklevel=1)  # Python shows it once.
+        if device.platform != "cpu":
+            warn_of_slow_attention(closed_jaxpr.jaxpr)
         closed_jaxpr = inline_calls(closed_jaxpr, axis_env, bool(layers))
         # Remove dead code, or unused collectives would still be sent.
         used_outputs = [True] * len(closed_jaxpr.jaxpr.outvars)

@@ -4,8 +4,10 @@
 mesh need the list in order to agree on their kernels.
 """
 
+import warnings
 from collections.abc import Sequence
 
+from jax.extend import core
 from jax.sharding import AbstractDevice
 
 from diamond.compiler.parallelism.layers.fused_attention import (
@@ -62,6 +64,12 @@ def describe_slow_attention(choices: Sequence[AttentionChoice]) -> str:
                 f"attention is slow ({describe_choice(choice)}), since {choice.reason}"
             )
     return ""
+
+
+def warn_of_slow_attention(jaxpr: core.Jaxpr) -> None:
+    """Warns if a trace for an accelerator has slow attention. Python shows it once."""
+    if slow := describe_slow_attention(list_choices(jaxpr)):
+        warnings.warn(slow, RuntimeWarning, stacklevel=1)
 
 
 def describe_choice(choice: AttentionChoice) -> str:

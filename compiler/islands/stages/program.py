@@ -40,6 +40,7 @@ from diamond.compiler.plan.plan import (
     find_due_exchanges,
     list_step_variants,
 )
+from diamond.compiler.program.attention import warn_of_slow_attention
 from diamond.compiler.step.member_step import (
     select_exchanges,
 )
@@ -246,10 +247,13 @@ class StageProgram:
         inputs = [] if self.part.is_first else sent
         kept = [] if self.part.is_last else self.forward(*where, inputs)[1]
         answer = [] if self.part.is_last else answer
-        jax.block_until_ready(
-            self.backward(self.make_sums(), *where, inputs, kept, answer)
-        )
-        del where, kept
+        kept = move_tree(kept, DEVICE)
+        arguments = self.make_sums(), *where, inputs, kept, answer
+        if self.island.program.executables.platform != "cpu":
+            traced = jax.jit(self.passes.backward).trace(*arguments)
+            warn_of_slow_attention(traced.jaxpr.jaxpr)
+        jax.block_until_ready(self.backward(*arguments))
+        del where, kept, arguments
         for due in list_step_variants(self._context.plan):
             state, gradients, square = self.reduce(
                 state, self.make_sums(), 0, communicate, due

@@ -19,14 +19,17 @@ from flax import nnx
 import diamond
 from diamond.compiler import compat
 from diamond.compiler.islands.island import Island
+from diamond.compiler.islands.stages.cut import cut_model
+from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.parallelism.layers import fused_attention as fused
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program import build
 from diamond.compiler.program.attention import describe_slow_attention, list_attention
 from diamond.compiler.program.estimation import estimates
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.explanation import explain_session
-from diamond.runtime.assembly.session import open_session
+from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_code.user_parts import UserParts
@@ -119,6 +122,23 @@ def test_a_run_on_a_gpu_warns_once_of_attention_in_blocks():
         stack.BACKENDS["mesh"](session, notes.append)
     [note] = notes
     assert note.message.startswith("attention is slow (2,048 tokens: in blocks), since")
+
+
+@pytest.mark.filterwarnings("error:attention is slow")
+def test_a_stage_on_a_gpu_warns_of_attention_in_blocks():
+    rest = "mesh { site = 2 }; parallelism { pipeline(microbatches = 2) over site }"
+    scheme, _ = load_text(f"""
+        model transformer {{ layers = 2; width = 8; heads = 1; context = 2048 }}
+        data text {{ batch = 2 }}; {rest}
+    """)
+    session = open_joined_session(hosted := find_hosted_pipeline(scheme), Path())
+    whole = hosted, session.task, session.step_shapes
+    stage = StageProgram(*whole, cut_model(*whole)[1], jax.devices()[:1])
+    own = stage.island.program
+    state = own.init(jax.random.key(0))
+    own.executables.platform = "gpu"
+    with pretend_h100(), pytest.raises(RuntimeWarning, match="`precision = bf16`"):
+        stage.warm_up(state, session.data.batch_at(0))
 
 
 @pytest.mark.slow
