@@ -44,7 +44,7 @@ _PACKAGES = (
 )
 _VARIABLES = (
     *("JAX_PLATFORMS", "JAX_DEFAULT_MATMUL_PRECISION", "XLA_FLAGS", "LIBTPU_INIT_ARGS"),
-    *(GPU_SHARE_ENV, OLD_GPU_SHARE_ENV, ATTENTION_ENV),
+    *(GPU_SHARE_ENV, OLD_GPU_SHARE_ENV, ATTENTION_ENV, "NCCL_P2P_DISABLE"),
 )
 
 
@@ -171,7 +171,8 @@ class Examination:
         channel, results = self._peers.open_channel(), []
         future = run_in_background(lambda: results.append(check(channel)))
         if not wait([future], self._patience).done:
-            advice = "check the network, or raise --patience"
+            # Gaming cards and some mainboards claim direct transfers that never arrive.
+            advice = "check the network, try NCCL_P2P_DISABLE=1, or raise --patience"
             return Result("hung", f"no result after {self._patience:g} s: {advice}")
         if error := future.exception():
             place = traceback.extract_tb(error.__traceback__)[-1]

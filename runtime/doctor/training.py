@@ -27,11 +27,13 @@ from flax import nnx
 from diamond.compiler.program.attention import describe_choice, list_attention
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.assembly.session import open_session
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.store import CheckpointStore
 from diamond.runtime.data.corpus.dataset import TextDataset
 from diamond.runtime.doctor.report import Result
+from diamond.runtime.doctor.stages import train_stages
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.arrays import gather_to_host
@@ -68,6 +70,7 @@ class Case(NamedTuple):
         min_devices: With fewer devices, the feature would do nothing.
         train: The settings of the `train` block, apart from its length.
         needs_accelerator: Whether a CPU would spend long on it and learn nothing new.
+        has_stages: Whether each process runs two hosted stages on its first device.
     """
 
     model: str
@@ -76,6 +79,7 @@ class Case(NamedTuple):
     min_devices: int = 2
     train: str = "optimizer = sgd(lr = 0.1)"
     needs_accelerator: bool = False
+    has_stages: bool = False
 
 
 _MLP = """model mlp { width = $width; layers = 1; activation = tanh }
@@ -94,8 +98,14 @@ _ZERO = _ALL + "parallelism { zero(stage = 3) over all }"
 # `part` is either the axis inside a process, or the one between processes.
 _INNER = "mesh { rest = $rest; part = $k }; replicas over rest { }; parallelism "
 _OUTER = "mesh { part = $k; rest = $rest }; replicas over rest { }; parallelism "
+_REPLICAS = _ALL + "replicas over all { }"
+_STAGES = "mesh { site = 2 }; parallelism { pipeline(microbatches = 2%s) over site }"
+# With two blocks, a stage keeps the input of the second in host memory.
+_REMAT = "optimizer = sgd(lr = 0.1); remat = block"
+_LORA = "optimizer = sgd(lr = 0.1); adapt = lora(rank = 2, base = nf4)"
+_HOSTED = Case(_GPT % 4, _STAGES % "", min_devices=1, train=_REMAT, has_stages=True)
 CASES = {
-    "replicas": Case(_MLP, _ALL + "replicas over all { }", min_devices=1),
+    "replicas": Case(_MLP, _REPLICAS, min_devices=1),
     "zero": Case(_MLP, _ZERO),
     "tensor": Case(_GPT % 1, _INNER + "{ tensor over part }"),
     "sequence": Case(_GPT % 1, _INNER + "{ sequence over part }"),
@@ -117,6 +127,13 @@ CASES = {
     "delay": Case(
         _MLP, _ALL + "replicas over all { consistency = local(every = 2, delay = 1) }"
     ),
+    "stages": _HOSTED,
+    # The reference has no pipeline, and so none of this codec's rounding.
+    "rotated": _HOSTED._replace(
+        blocks=_STAGES % ", compression = rotated(bits = 8)", tolerance=BF16_TOLERANCE
+    ),
+    "lora": Case(_LLAMA % 16, _REPLICAS, INT8_TOLERANCE, 1, _LORA),
+    "mixture": Case(_GPT % "1; experts = 3; top_k = 3", _REPLICAS, min_devices=1),
     "attention": Case(_LLAMA % 128, _ZERO, BF16_TOLERANCE, 1, _BF16),
     "documents": Case(
         _LLAMA % 1152, _ZERO, BF16_TOLERANCE, 1, _BF16, needs_accelerator=True
@@ -169,6 +186,9 @@ def check_training(name: str, num_devices: int, out: Path, peers: Peers) -> Resu
     if scheme.train.precision == "fp32":
         # The tolerance would not hold if the user's environment asked for TF32.
         jax.config.update("jax_default_matmul_precision", None)
+    if case.has_stages and (hosted := find_hosted_pipeline(scheme)):
+        session = open_joined_session(hosted, Path())
+        return _judge(case, session, train_stages(hosted, session))
     session = open_case(name, scheme, k, peers)
     engine = open_engine(session)
     state = engine.init(jax.random.key(0))
@@ -183,8 +203,13 @@ def check_training(name: str, num_devices: int, out: Path, peers: Peers) -> Resu
             state = store.restore(int(state.step), abstract_state(state))
     state = _train(engine, session, state, NUM_STEPS)
     actual = gather_to_host(session.program.executables.consolidate(state))
+    return _judge(case, session, actual)
+
+
+def _judge(case: Case, session: Session, actual: Any) -> Result:
+    """Compares trained parameters with those of the reference engine."""
     # The choice depends on JAX's flags, which the reference may change.
-    attention = _name_attention(session) if scheme.train.precision == "bf16" else ""
+    attention = _name_attention(session) if case.train == _BF16 else ""
     error = _measure_error(actual, *_train_reference(session))
     # An error of NaN fails this comparison.
     verdict = "passed" if error <= case.tolerance else "wrong"
@@ -253,6 +278,8 @@ def _measure_error(actual: Any, initial: Any, expected: Any) -> float:
     """Returns the largest error of any tensor."""
 
     def measure(x: Any, start: Any, right: Any) -> Any:
+        if x.dtype == np.uint8:
+            return 0.0  # A quantized kernel is judged by the adapters that it shapes.
         # A tensor that has hardly moved would be judged by the rounding of its values.
         scale = np.linalg.norm(right - start) + 0.001 * np.linalg.norm(right)
         return np.linalg.norm(np.reshape(x, right.shape) - right) / scale

@@ -13,6 +13,7 @@ import click
 import jax
 import pytest
 
+from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
 from diamond.compiler.program.attention import list_attention
@@ -102,6 +103,8 @@ def test_the_spoiled_kind_of_collective_is_named(examine, monkeypatch, name):
         ("delay", "psum", 1.02),
         ("checkpoint", "all_gather", float("nan")),
         ("codec", "all_gather", 1.2),
+        ("lora", "psum", 1.2),
+        ("mixture", "psum", 1.02),
         ("attention", "all_gather", 1.5),
     ],
 )
@@ -123,6 +126,24 @@ def test_training_goes_on_from_what_the_checkpoint_holds(examine, monkeypatch):
     monkeypatch.setattr(training.CheckpointStore, "restore", forget_momentum)
     assert examine("checkpoint")[1]["checkpoint"]["verdict"] == "wrong"
     assert not list(Path().iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["stages", "rotated", "lora", "mixture"])
+def test_one_card_is_tried_with_what_a_site_runs(examine, name):
+    code, checks = examine(name, options=("--devices", 1))
+    figures = checks[name]["figures"]
+    assert code == 0 and figures["error"] < figures["tolerance"] / 5
+
+
+def test_a_stage_that_gets_spoiled_gradients_is_wrong(examine, monkeypatch):
+    def spoil_answer(*arguments):
+        sums, answer = backward(*arguments)
+        return sums, [1.02 * x for x in answer]
+
+    backward = StageProgram.backward
+    monkeypatch.setattr(StageProgram, "backward", spoil_answer)
+    assert examine("stages")[1]["stages"]["verdict"] == "wrong"
 
 
 @pytest.mark.slow
@@ -206,6 +227,7 @@ def test_a_check_that_hangs_ends_the_examination(monkeypatch):
     report = doctor.run(["zero", "tensor"], 2, (), Path())
     assert report.failures == ["zero"]
     assert report.checks["zero"].detail.startswith("no result after 0 s")
+    assert "NCCL_P2P_DISABLE=1" in report.checks["zero"].detail
     assert report.checks["tensor"] == Result("skipped", "an earlier check still hangs")
 
 
@@ -267,7 +289,7 @@ def test_missing_devices_are_reported_with_the_versions(call):
 def test_the_schemes_suit_any_number_of_devices(num_devices, num_processes):
     for name, case in training.CASES.items():
         k = training.choose_part_size(case, num_devices, num_processes)
-        if name != "features" or k == 2:
+        if not case.has_stages and (name != "features" or k == 2):
             scheme, _ = load_text(training.write_scheme(case, num_devices, k))
             check_process_count(scheme.mesh, num_processes)
 
@@ -300,6 +322,7 @@ def test_sound_devices_pass(call, tmp_path, options):
         may_skip |= {"collectives over host", "features"}
     if options == "--devices=1":
         may_skip |= checks.keys() - {"product", "replicas", "attention", "checkpoint"}
+        may_skip -= {"stages", "rotated", "lora", "mixture"}
     assert skipped <= may_skip
     # Rounding must stay far below each tolerance, or others would fail by chance.
     for figures in (

@@ -113,12 +113,12 @@ def test_a_replica_with_an_absent_site_is_out(group, call):
 
 def test_a_start_from_an_earlier_step_shows_at_once(group, call):
     RunDirectory(group.folder).write_info("tiny", 7, None, 6)
-    group.reception.guests[0].has_agreed = True
+    write_presence(group.folder, least=3, has_agreed={"0": True})
     with EventLog(group.folder) as log:
         log.write("met", {"step": 5, "losses": [1.0]}, flush=True)
         log.write("saved", {"step": 4}, flush=True)
         log.write("started", {"sites": 6, "least": 3, "step": 2}, flush=True)
-    [status] = json.loads(group.show(call, "--format", "json"))
+    [status] = json.loads(call("status", group.folder, "--format", "json")[1])
     assert (status["step"], status["checkpoint"]) == (2, 2)
 
 

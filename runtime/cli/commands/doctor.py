@@ -96,10 +96,13 @@ def doctor(
 
     It then trains tiny schemes for four steps, and compares each with the reference
     engine on the CPU: `replicas`, each strategy by its name, a `codec`, a `delay`,
-    `attention` in bf16, the same on packed `documents`, and a `checkpoint` that is
-    saved, restored and continued. The error is the largest difference in any tensor,
-    relative to how far training has moved that tensor. It may be 0.001 in fp32, 0.02
-    with int8, and 0.1 in bf16. The two checks of attention say which kernel has run.
+    two `stages` as sites run them, the same with `rotated` messages, `lora` on a base
+    in NF4, a `mixture` of experts, `attention` in bf16, the same on packed `documents`,
+    and a `checkpoint` that is saved, restored and continued. The error is the largest
+    difference in any tensor, relative to how far training has moved that tensor. It may
+    be 0.001 in fp32, 0.02 with int8 or NF4, and 0.1 in bf16 or with `rotated`. The two
+    checks of attention say which kernel has run. If a check hangs on several gaming
+    cards, try it again with `NCCL_P2P_DISABLE=1`.
 
     A check has `passed`, is `wrong`, has `crashed` or `hung`, or is `skipped` because
     it cannot run here. The exit code is 3 unless all are passed or skipped, and also
