@@ -64,7 +64,7 @@ def _count_update_bytes(plan: Plan) -> int:
 
 
 def count_value_bytes(plan: Plan) -> int:
-    """Returns the size of a parameter or a gradient, which `bf16` does not change."""
+    """Returns the size of a trained value or its gradient, whatever `bf16` rounds."""
     return 8 if plan.precision == "fp64" else 4
 
 

@@ -41,7 +41,7 @@ AVERAGE = "average of parameters"
 
 def count_memory(plan: Plan) -> Plan:
     """Returns `plan` with `memory` filled in. Must run after `place_exchanges`."""
-    # Master parameters and gradients stay in fp32 under bf16 mixed precision.
+    # Trained parameters and gradients stay in fp32 under bf16 mixed precision.
     dtype = np.dtype("float64" if plan.precision == "fp64" else "float32")
     memory = (
         *_count_model_state(plan, dtype),
@@ -73,8 +73,7 @@ def _count_model_state(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]
     """Yields the sizes of the parameters and of the state that follows their layout."""
 
     def make_row(name: str, tensors: Sequence[TensorSpec]) -> MemoryItem:
-        num_elements = sum(tensor.elements for tensor in tensors)
-        return MemoryItem(name, num_elements * dtype.itemsize)
+        return MemoryItem(name, count_bytes(to_shapes(tensors)))
 
     gradients = [t for t in list_gradient_tensors(plan) if t.needs_gradient]
     yield make_row("parameters", plan.cut_tables(list_stored_tensors(plan)))

@@ -24,7 +24,6 @@ from diamond.compiler.compat import (
     make_abstract_mesh,
     make_mesh,
 )
-from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.islands.stages.cut import StagePart, find_holders
 from diamond.compiler.islands.stages.passes import StagePasses
 from diamond.compiler.islands.stages.program import plan_stage
@@ -91,11 +90,8 @@ class StageEstimate(NamedTuple):
         state = peak_memory.count_state_bytes(plan)
         outer = plan.axes[0]
         far = [x for x in plan.exchanges if x.agreement.axis == outer.name]
-        frozen = sum(t.elements for t in plan.local_tensors if not t.is_updated)
-        copies = {
-            "gradients": self.sums,
-            "parameters": state - frozen * count_value_bytes(plan),
-        }
+        frozen = to_shapes([t for t in plan.local_tensors if not t.is_updated])
+        copies = {"gradients": self.sums, "parameters": state - count_bytes(frozen)}
         extra = largest = max(self.temporaries.values())
         for exchange in far if outer.size > 1 else ():
             # The gradients' sums are kept until the other replicas have answered. So is

@@ -28,6 +28,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.islands.stages.cut import StageFunction, StagePart, get_bottleneck
 from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.parallelism.bottleneck import pad_channels
+from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.compiler.passes.route_exchanges import to_shapes
@@ -148,7 +149,7 @@ class StagePasses:
         """Returns the zeros with which a step begins."""
         context = self._context
         gradients = context.frozen.drop_gradients(to_shapes(self.summed))
-        dtype = jnp.promote_types(self.summed[0].dtype, jnp.float32)
+        dtype = jnp.float64 if context.plan.precision == "fp64" else jnp.float32
 
         def body() -> Any:
             sums = Sums(jnp.zeros((), dtype), make_zeros(gradients))
@@ -245,9 +246,11 @@ class StagePasses:
                 loss, dy = y, jnp.full_like(y, scale)
             else:
                 loss, dy = 0, self._decode(gradients, like, is_gradient=True)
-            terms, dx = pull_back(dy)
+            terms, dx = zero_packed(pull_back(dy))
             if self._travel_scale != 1:
-                terms = jax.tree.map(lambda x: x / self._travel_scale, terms)
+                terms = jax.tree.map(
+                    lambda x: (x / self._travel_scale).astype(x.dtype), terms
+                )
             if self._scatters_early and self.model.zero:
                 terms = self.model.zero.reduce_scatter(terms)
             added = Sums(loss, context.frozen.drop_gradients(terms))

@@ -44,6 +44,13 @@ CASES = {
     },
     "uneven": {"layers": 3, "pipeline": f"blocks = [1, 2], {ROTATED}"},
     "lora": {"model": "tied = true", "train": "adapt = lora(rank = 2); clip = 0.01"},
+    "nf4": {
+        "layers": 3,
+        "mesh": "stage = 2; chip = 2",
+        "inner": "zero(stage = 2) over chip",
+        "pipeline": f"blocks = [2, 1], {ROTATED}",
+        "train": "adapt = lora(rank = 2, base = nf4); remat = block; accumulate = 2",
+    },
     "weighted": {"train": "loss = cross_entropy(ignore = 32)"},
     **{
         name: {
