@@ -137,8 +137,9 @@ def _build_body(term: object, with_defaults: bool) -> list[tree.Setting]:
 def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
     """Yields the `link` statements, followed by the settings."""
     for link in scheme.hardware:
-        # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
-        values = tuple(setting.value for setting in _build_body(link, with_defaults))
+        # Only `down` is named: `link site = 1 Gbit/s, 30 ms, down = 2 Gbit/s`.
+        body = _build_body(link, with_defaults)
+        values = tuple(x if x.name.text == "down" else x.value for x in body)
         yield tree.LinkSetting(tree.Name(link.axis), values)
     settings = Hardware(scheme.interruptions, scheme.device, scheme.price, scheme.spot)
     yield from build_settings(settings)

@@ -17,7 +17,7 @@ invalid value gets a diagnostic that points into the override.
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NoReturn, TypeVar
+from typing import NoReturn, TypeVar, cast
 
 from diamond.dsl.check.messages import describe_value
 from diamond.dsl.deprecated import rename_argument
@@ -47,6 +47,7 @@ from diamond.dsl.vocabulary.queries.block_forms import (
     BlockForm,
     find_block_form,
 )
+from diamond.dsl.vocabulary.queries.site_hardware import COORDINATOR
 from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 
@@ -148,7 +149,8 @@ def _parse_values(
         case tree.Let(value=value):
             return (value,)
         case tree.Block(statements=(tree.LinkSetting(values=values),)):
-            return values
+            # Only a link reads more than the first of these, which is never named.
+            return cast(tuple[tree.Value, ...], values)
     raise _make_syntax_error(NOT_ONE_VALUE, Span(start, stop), "one value")
 
 
@@ -285,7 +287,7 @@ def _set_statement(
         default = find_preset_value(block, key) or build_default_node(field, key)
         value = _set_in_value(file, default, rest, values[0], family)
         new = tree.Setting(key, value, key.span.to(value.span))
-    elif form.body == "links" and not rest and _has_axis(file, key.text):
+    elif form.body == "links" and not rest and _can_have_link(file, key.text):
         new = tree.LinkSetting(key, values, key.span.to(values[-1].span))
     else:
         # An override may add a setting or a whole link, but no axis or strategy.
@@ -295,22 +297,28 @@ def _set_statement(
     return replace(block, statements=_replace_node(block.statements, old, new))
 
 
-def _has_axis(file: tree.File, name: str) -> bool:
+def _can_have_link(file: tree.File, name: str) -> bool:
     mesh = file.find_block("mesh")
-    return mesh is not None and name in map(get_statement_key, mesh.statements)
+    axes = map(get_statement_key, mesh.statements if mesh else ())
+    return name == COORDINATOR or name in axes
 
 
 def _set_in_link(
     link: tree.LinkSetting, path: Sequence[tree.Name], values: tuple[tree.Value, ...]
 ) -> tree.LinkSetting:
-    """Replaces a link's `bandwidth` or `latency`, or all values if `path` is empty."""
-    if path:
-        names = [field.name for field in LINK_FIELDS]
-        if len(path) > 1 or path[0].text not in names:
-            _reject_path(f"a link has no `{path[-1].text}`", path[-1], names)
-        index = names.index(path[0].text)
-        values = (*link.values[:index], *values, *link.values[index + 1 :])
-    return replace(link, values=values)
+    """Replaces the value of a link that `path` names, or all if `path` is empty."""
+    if not path:
+        return replace(link, values=values)
+    names, key = [field.name for field in LINK_FIELDS], path[0]
+    if len(path) > 1 or key.text not in names:
+        _reject_path(f"a link has no `{path[-1].text}`", path[-1], names)
+    named = {x.name.text: x for x in link.values if isinstance(x, tree.Setting)}
+    unnamed = [x for x in link.values if not isinstance(x, tree.Setting)]
+    if (index := names.index(key.text)) < len(unnamed):
+        unnamed[index] = values[0]
+    else:
+        named[key.text] = tree.Setting(key, values[0], key.span.to(values[0].span))
+    return replace(link, values=(*unnamed, *named.values()))
 
 
 def _replace_node(nodes: tuple[T, ...], old: T | None, new: T) -> tuple[T, ...]:

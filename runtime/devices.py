@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.dsl.vocabulary.hardware import GPU_SHARE, Device, find_accelerator
 from diamond.runtime.failures import PeerLostError, SetupError
 from diamond.runtime.storage.program_cache import open_cache
 
@@ -37,9 +37,8 @@ GPU_SHARE_ENV, OLD_GPU_SHARE_ENV = (
     "XLA_CLIENT_MEM_FRACTION",
     "XLA_PYTHON_CLIENT_MEM_FRACTION",
 )
-# The share that JAX takes by default, and the share that Diamond's commands take. The
-# last tenth is left to CUDA and NCCL, which allocate outside of JAX's pool.
-JAX_GPU_SHARE, GPU_SHARE = 0.75, 0.9
+# The share that JAX takes by default.
+JAX_GPU_SHARE = 0.75
 
 
 def claim_gpu_memory() -> None:
@@ -67,9 +66,9 @@ def read_gpu_share(default: float = GPU_SHARE) -> float:
         ) from None
 
 
-def count_usable_bytes(name: str) -> int:
-    """Returns the memory that `diamondc run` gets on one of the `ACCELERATORS`."""
-    device = ACCELERATORS[name]
+def count_usable_bytes(name: Device) -> int:
+    """Returns the memory that `diamondc run` gets on an accelerator."""
+    device = find_accelerator(name)
     return int(device.memory * (read_gpu_share() if device.platform == "gpu" else 1))
 
 

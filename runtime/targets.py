@@ -10,10 +10,12 @@ import math
 import os
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 import jax
 from jax.experimental import topologies
 
+from diamond.compiler.cost.machine import Machine
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.footprints import HeldOut
@@ -22,7 +24,7 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.dsl.vocabulary.hardware import Device, find_accelerator
 from diamond.runtime.devices import (
     GPU_SHARE_ENV,
     JAX_GPU_SHARE,
@@ -63,17 +65,17 @@ _COMPILERS = {
 }
 
 
-def describe_devices(name: str, num_devices: int) -> list[jax.Device]:
+def describe_devices(name: Device, num_devices: int) -> list[jax.Device]:
     """Returns devices to compile for, which hold no arrays and run nothing.
 
     Args:
-        name: A key of `ACCELERATORS`.
+        name: An accelerator.
         num_devices: Size of the mesh.
 
     Raises:
         SetupError: If the device's compiler is not installed, or does not start.
     """
-    platform = ACCELERATORS[name].platform
+    platform = find_accelerator(name).platform
     extra, modules = _COMPILERS[platform]
     pinned = "jax-cuda12-plugin" if platform == "gpu" else "jax"
     install = f"`{format_extra_command(extra, f'{pinned}=={jax.__version__}')}`"
@@ -93,8 +95,8 @@ def describe_devices(name: str, num_devices: int) -> list[jax.Device]:
         ) from error
 
 
-def _describe_gpus(name: str, num_devices: int) -> list[jax.Device]:
-    device = ACCELERATORS[name]
+def _describe_gpus(name: Device, num_devices: int) -> list[jax.Device]:
+    device = find_accelerator(name)
     assert device.chip is not None
     major, minor, num_cores, gigahertz, cache_mib = device.chip
     shared_kib, num_threads, num_units = _CORES.get((major, minor), _SMALL_CORE)
@@ -113,7 +115,7 @@ def _describe_gpus(name: str, num_devices: int) -> list[jax.Device]:
     info = " ".join(f"{key}: {value}" for key, value in fields.items())
     per_host = min(num_devices, GPUS_PER_HOST)
     topology = topologies.get_topology_desc(
-        name,
+        str(name),
         "cuda",
         target_config=f'gpu_device_info {{ {info} }} platform_name: "CUDA" '
         f'device_description_str: "{device.device_kind}"',
@@ -122,7 +124,7 @@ def _describe_gpus(name: str, num_devices: int) -> list[jax.Device]:
     return list(topology.devices)
 
 
-def _describe_tpus(name: str, num_devices: int) -> list[jax.Device]:
+def _describe_tpus(name: Device, num_devices: int) -> list[jax.Device]:
     # Without these, libtpu would ask a cloud's metadata server about this machine.
     os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
     os.environ.setdefault("TPU_WORKER_HOSTNAMES", "localhost")
@@ -188,7 +190,27 @@ def _explain_refusal(program: Program) -> Iterator[None]:
         raise
 
 
-def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) -> str:
+def describe_fits(
+    scheme: Scheme, machine: Machine, num_bytes: int, method: str, is_whole: bool = True
+) -> str:
+    """Like `describe_fit`, for the device of each site."""
+    if scheme.accelerator is None and machine.platform == "cpu":
+        # Each member of the outermost axis is a host, whose devices share its memory.
+        num_sharing = math.prod(axis.size for axis in scheme.mesh[1:])
+        machine = replace(machine, memory=machine.memory // num_sharing)
+    if not isinstance(scheme.device, tuple):
+        return describe_fit(scheme.accelerator or machine, num_bytes, method, is_whole)
+    lines = []
+    for device in dict.fromkeys(scheme.device):
+        sites = [str(site) for site, x in enumerate(scheme.device) if x == device]
+        fit = describe_fit(device, num_bytes, method, is_whole)
+        lines += f"site{'s' * (len(sites) > 1)} {', '.join(sites)}: {fit}".splitlines()
+    return "\n".join(dict.fromkeys(lines))  # The same advice is given only once.
+
+
+def describe_fit(
+    name: Device | Machine, num_bytes: int, method: str, is_whole: bool = True
+) -> str:
     """Says whether so many bytes fit on a device, and how they were determined.
 
     Unless the figure `is_whole`, it lacks the activations.
@@ -197,7 +219,10 @@ def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) 
         >>> describe_fit("v5e", 20 * 2**30, "estimated").splitlines()[0]
         'does not fit on v5e: 20 GiB of 15.8 GiB per device (estimated)'
     """
-    device, usable = ACCELERATORS[name], count_usable_bytes(name)
+    if isinstance(name, Machine):
+        device, usable, name = None, name.memory, "this machine"
+    else:
+        device, usable = find_accelerator(name), count_usable_bytes(name)
     verdict = "fits" if is_whole else "may fit"
     if num_bytes > usable:
         verdict = "does not fit"
@@ -212,7 +237,7 @@ def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) 
             "  parameters shrink with `zero` or `offload = parameters`",
             f"  or else {OUT_OF_MEMORY_ADVICE}",
         ]
-    if device.platform == "gpu":
+    if device and device.platform == "gpu":
         share = read_gpu_share()
         if usable < num_bytes <= device.memory:
             lines.append(f"  a run takes {share:.0%} of the GPU: see {GPU_SHARE_ENV}")
@@ -224,11 +249,12 @@ def describe_fit(name: str, num_bytes: int, method: str, is_whole: bool = True) 
     return "\n".join(lines)
 
 
-def describe_mismatch(name: str, devices: Iterable[jax.Device]) -> str | None:
+def describe_mismatch(name: Device, devices: Iterable[jax.Device]) -> str | None:
     """Returns a note if a run's devices are not those that its scheme names."""
     kinds = sorted({device.device_kind for device in devices})
     # Whole words, as an A1000 is no A100. A `TPU v5 lite` may also be called `TPU v5e`.
-    pattern = rf"\b({ACCELERATORS[name].kind}|{name})\b"
+    named = find_accelerator(name).kind if isinstance(name, str) else "NVIDIA"
+    pattern = rf"\b({named}|{name})\b"
     if all(re.search(pattern, kind) for kind in kinds):
         return None
     return f"the scheme names `device = {name}`, but this run uses {', '.join(kinds)}"

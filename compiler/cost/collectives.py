@@ -69,18 +69,20 @@ def estimate_link_seconds(
         return estimate_mean_seconds(axis, rates, "gloo" if is_gloo else "native")
     if not axis.bandwidth or axis.size == 1:
         return 0.0
+    up, down, latency = axis.relay or (axis.bandwidth, axis.bandwidth, axis.latency)
     seconds = 0.0
     trips: dict[tuple[str, int], float] = {}
     for message, rate in rates:
-        num_bytes = FRAME_RATIO * count_trip_bytes(message, axis.size)
-        seconds += rate * 8 * num_bytes / axis.bandwidth
+        received = count_trip_bytes(message, axis.size)
+        sent = min(message.operand_bytes, received)
+        seconds += rate * 8 * FRAME_RATIO * max(sent / up, received / down)
         # A member sends a round's collectives of one kind together.
         trips[message.kind, message.turn] = rate
-    return seconds + sum(trips.values()) * 2 * (axis.latency or 0.0)
+    return seconds + sum(trips.values()) * 2 * (latency or 0.0)
 
 
 def count_trip_bytes(message: Message, num_members: int) -> float:
-    """Returns the larger of upload and download, which take place at the same time."""
+    """Returns a member's download. Its upload is no larger, and runs beside it."""
     if message.kind in ("all-gather", "all-to-all"):
         return message.wire_bytes(num_members)
     return message.operand_bytes

@@ -1,12 +1,13 @@
 """The speeds of a device, and those of the accelerators that a scheme can name."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.transports import Transport
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hardware import ACCELERATORS, PRODUCT_TYPES
+from diamond.dsl.vocabulary.hardware import PRODUCT_TYPES, Device, find_accelerator
+from diamond.dsl.vocabulary.queries.site_hardware import list_devices
 
 Engine = Literal["mesh", "actors"]
 
@@ -98,22 +99,35 @@ def find_transport(scheme: Scheme) -> Transport:
     return "gloo" if scheme.accelerator is None else "native"
 
 
-def look_up_machine(name: str, precision: str) -> Machine:
-    """Returns a key of `ACCELERATORS`, from its data sheet and assumed efficiencies.
+def look_up_machine(device: Device, precision: str) -> Machine:
+    """Returns a device's speeds, from its data sheet and assumed efficiencies.
 
     Example:
         >>> round(look_up_machine("h100", "bf16").product_flops / 1e12)
         643
     """
-    accelerator = ACCELERATORS[name]
+    accelerator = find_accelerator(device)
     is_tpu = accelerator.platform == "tpu"
     peak = 1e12 * accelerator.tflops[0 if is_tpu else PRODUCT_TYPES.index(precision)]
     bandwidth = MEMORY_EFFICIENCY * accelerator.bandwidth
     return Machine(
-        name,
+        str(device),
         accelerator.memory,
         PRODUCT_EFFICIENCY * peak / (_TPU_PASSES[precision] if is_tpu else 1),
         bandwidth,
         coding_rate=bandwidth / CODING_BYTES,
         platform=accelerator.platform,
     )
+
+
+def look_up_slowest(scheme: Scheme) -> Machine | None:
+    """Returns the speeds that all of a scheme's accelerators reach, if it names any.
+
+    The name and the memory are those of the smallest.
+    """
+    if not (devices := list_devices(scheme)):
+        return None
+    machines = [look_up_machine(each, scheme.train.precision) for each in devices]
+    rates = "product_flops", "bandwidth", "coding_rate"
+    least = {name: min(getattr(each, name) for each in machines) for name in rates}
+    return replace(min(machines, key=lambda each: each.memory), **least)

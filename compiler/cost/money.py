@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from diamond.compiler.cost.goodput import estimate_goodput, has_members
-from diamond.compiler.cost.machine import Engine, Machine, is_bus
+from diamond.compiler.cost.machine import Engine, Machine, is_bus, look_up_machine
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Price, Scheme
@@ -50,9 +50,13 @@ def estimate_runs(
         member_size = plan.num_devices // plan.axes[0].size
         if machine.platform == "cpu" or member_size <= CHIPS_PER_HOST:
             engines.append("actors")
+    listed = dict.fromkeys(scheme.device) if isinstance(scheme.device, tuple) else ()
+    machines = [look_up_machine(each, plan.precision) for each in listed] or [machine]
     runs = []
     for engine in engines:
-        step = estimate_step_time(plan, machine, engine)
+        # Among unequal devices, all wait for the one that is slowest at this step.
+        times = (estimate_step_time(plan, each, engine) for each in machines)
+        step = max(times, key=lambda time: time.seconds)
         interrupted = estimate_goodput(scheme, step.seconds, engine)
         if interrupted is not None:
             runs += price_tariffs(

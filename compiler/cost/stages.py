@@ -6,12 +6,12 @@ the order of `runtime/actors/stages/step.py`.
 
 Each host has one link to the coordinator, which sends and receives at the same time. A
 message waits its turn on the sender's uplink, and reaches the coordinator one latency
-after its last byte has left. Only then does it queue for the receiver's downlink, where
-it takes as long again. The coordinator's own link and its computing count as free.
+after its last byte has left. Only then does it queue for the receiver's downlink. On
+both ways it also queues for the coordinator's own link. Relaying itself counts as free.
 
-Replicas of the pipeline all behave alike, so only one is simulated. Their exchanges use
-the same connections as the activations. A delay therefore hides the latency of a round,
-but the activations still wait behind its bytes.
+The replicas of a pipeline are simulated one at a time, as if all were alike. Their
+exchanges use the same connections as the activations. A delay therefore hides the
+latency of a round, but the activations still wait behind its bytes.
 """
 
 import heapq
@@ -29,11 +29,16 @@ Process = Iterator[float | None]
 
 
 class Transfer(NamedTuple):
-    """The seconds for which a message occupies an uplink and then a downlink."""
+    """The seconds for which a message occupies an uplink and then a downlink.
+
+    `hub` has those for which it occupies the coordinator's link meanwhile, on its way
+    in and on its way out.
+    """
 
     upload: float = 0.0
     download: float = 0.0
     latency: float = 0.0
+    hub: tuple[float, float] = (0.0, 0.0)
 
 
 class StageTimes(NamedTuple):
@@ -89,6 +94,7 @@ class _Simulation:
         self._order = itertools.count()  # Simultaneous events keep their order.
         # The times from which each host's uplink and downlink are free.
         self._uplinks, self._downlinks = [0.0] * len(stages), [0.0] * len(stages)
+        self._hub = [0.0, 0.0]  # the same for the coordinator, inward and outward
         self._unread = [Counter[str]() for _ in stages]  # messages by their topic
         self._waiting: set[int] = set()
         self._ends: list[list[float]] = [[] for _ in stages]
@@ -161,11 +167,14 @@ class _Simulation:
     def _post(self, host: int, to: Iterable[int], topic: str, sent: Transfer) -> None:
         """Uploads a message once, and has the coordinator relay it to each receiver."""
         end = self._uplinks[host] = max(self._uplinks[host], self._now) + sent.upload
+        self._hub[0] = max(self._hub[0], self._now) + sent.hub[0]
+        arrival = max(end, self._hub[0]) + sent.latency
         for other in to:
-            self._schedule(end + sent.latency, partial(self._relay, other, topic, sent))
+            self._schedule(arrival, partial(self._relay, other, topic, sent))
 
     def _relay(self, host: int, topic: str, sent: Transfer) -> None:
-        end = max(self._downlinks[host], self._now) + sent.download
+        self._hub[1] = max(self._hub[1], self._now) + sent.hub[1]
+        end = max(max(self._downlinks[host], self._now) + sent.download, self._hub[1])
         self._downlinks[host] = end
         self._schedule(end + sent.latency, partial(self._deliver, host, topic))
 

@@ -6,12 +6,15 @@ optimizer adds their shapes. Later passes add the replica exchanges, the memory 
 and the equations.
 """
 
+import math
 from itertools import chain
+from typing import Any
 
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_segments, sort_replicas
 from diamond.dsl.vocabulary import Coded, Ensemble, Expert, Population, Quorum, Scheme
+from diamond.dsl.vocabulary.queries import site_hardware
 from diamond.dsl.vocabulary.queries.experts import find_experts, find_own_experts
 from diamond.dsl.vocabulary.queries.roles import (
     count_unit_rows,
@@ -57,6 +60,21 @@ def begin_plan(
     )
 
 
+def describe_axis_link(scheme: Scheme, name: str) -> dict[str, Any]:
+    """Returns the fields of a `MeshAxis` that come from `hardware`."""
+    if (link := site_hardware.find_link(scheme, name)) is None:
+        return {}
+    own = site_hardware.find_slowest_rates(link)
+    hub = site_hardware.find_slowest_rates(site_hardware.find_hub_link(scheme))
+    # All devices share the coordinator's link, on which their uploads come down.
+    count = math.prod(axis.size for axis in scheme.mesh)
+    up, down = min(own.up, hub.down / count), min(own.down, hub.up / count)
+    relay = up, down, own.latency + hub.latency
+    fields = {"bandwidth": own.bandwidth, "latency": own.latency}
+    is_plain = name != scheme.mesh[0].name or (relay == own and up == down)
+    return fields | {"relay": () if is_plain else relay}
+
+
 def make_mesh_axes(
     scheme: Scheme, site_examples: tuple[int, ...] = ()
 ) -> tuple[MeshAxis, ...]:
@@ -77,8 +95,6 @@ def make_mesh_axes(
         True
     """
     site_axis = find_site_axis(scheme)
-    bandwidths = {link.axis: link.bandwidth for link in scheme.hardware}
-    latencies = {link.axis: link.latency for link in scheme.hardware}
     strategies = {block.axis: block.strategy for block in scheme.parallelism}
     # Gradient coding tolerates s stragglers by giving s + 1 replicas the same data.
     repeats = {
@@ -104,8 +120,7 @@ def make_mesh_axes(
             size=axis.size,
             is_loose=axis.name in loose_axes,
             has_quorum=axis.name in quorum_axes,
-            bandwidth=bandwidths.get(axis.name),
-            latency=latencies.get(axis.name),
+            **describe_axis_link(scheme, axis.name),
             strategy=strategies.get(axis.name),
             examples=site_examples if axis == site_axis else (),
             repeats=repeats.get(axis.name, 1),

@@ -31,7 +31,8 @@ class MeshAxis:
         size: Number of members along the axis.
         is_loose: Whether replicas may hold different parameters between steps, as in
             local SGD or gossip.
-        bandwidth: Link speed per member in bits per second, or None if undeclared.
+        bandwidth: Link speed per member in bits per second, or None if undeclared. Of
+            unequal members or directions, it is that of the slowest.
         latency: Link latency per message in seconds, or None if undeclared.
         strategy: Parallelism strategy over the axis, or None for plain replicas.
         examples: Dataset size of each member if the data is partitioned over this axis,
@@ -40,6 +41,8 @@ class MeshAxis:
             than 1 only with gradient coding (`coded`).
         has_quorum: Whether a round may proceed without late members, which then
             contribute to a later round.
+        relay: The slowest member's rates up and down, and its latency, on the way
+            through a coordinator. Empty if `bandwidth` and `latency` say the same.
     """
 
     name: str
@@ -51,6 +54,7 @@ class MeshAxis:
     examples: tuple[int, ...] = ()
     repeats: int = 1
     has_quorum: bool = False
+    relay: tuple[float, ...] = ()
 
     @property
     def holds_replicas(self) -> bool:

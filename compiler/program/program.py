@@ -18,7 +18,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from diamond.compiler.compat import use_fp32_products
-from diamond.compiler.cost.machine import find_transport, look_up_machine
+from diamond.compiler.cost.machine import find_transport, look_up_slowest
 from diamond.compiler.deprecated import Stacking, accept_old_keys
 from diamond.compiler.offload.turns import DEVICE, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
@@ -406,8 +406,7 @@ class Program:
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
         peaks = estimate_peaks(plan, self.task, shapes, HeldOut(plan.batch), device)
         text += f"\n\n{describe_peaks(peaks, 'estimated')}"
-        name = self.scheme.accelerator
-        machine = look_up_machine(name, plan.precision) if name else None
+        machine = look_up_slowest(self.scheme)
         times = describe_times(self.scheme, plan, self.task, shapes, machine, is_on_cpu)
         updates = self.task.optimizer_traits.describe()
         return "\n\n".join(

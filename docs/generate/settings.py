@@ -83,6 +83,10 @@ PLACES = {
         "and `exclude` have no effect.",
     ),
     "redundancy": ("Redundancy", "`redundancy` of `replicas`."),
+    "device": (
+        "Devices",
+        "`device` of `hardware`, for one that [has no name](../guides/hardware.md).",
+    ),
     "interruptions": (
         "Interruptions",
         "`interruptions` of `hardware`: "
@@ -180,6 +184,8 @@ def _takes(field: Field) -> str:
             return expected.partition(", such as")[0]
         return expected
     link = format_link(describe_family(family), family)
+    if field.spec.choices:
+        return f"{join_words(field.spec.choices)}, another {link}, or a list"
     if field.item_field is not None:
         article = "an" if describe_family(family)[0] in "aeiou" else "a"
         return f"a list, each {article} {link}"

@@ -217,18 +217,19 @@ def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
             continue
         path = ("hardware", axis)
         ctx.spans[path] = statement.axis.span
-        for extra in statement.values[len(LINK_FIELDS) :]:
+        named = [x for x in statement.values if isinstance(x, tree.Setting)]
+        unnamed = [x for x in statement.values if not isinstance(x, tree.Setting)]
+        for extra in unnamed[2:]:
             ctx.report(
                 "D039",
-                f"`link {axis}` takes only a bandwidth and a latency",
+                f"`link {axis}` takes only a bandwidth, a latency and `down = ...`",
                 extra.span,
                 expected="a link such as `link site = 1 Gbit/s, 30 ms`",
             )
-        values = {}
-        # The values are positional, and the latency is optional.
-        for field, node in zip(LINK_FIELDS, statement.values, strict=False):
-            target = Target(f"link {axis}", field.name, (*path, field.name))
-            values[field.name] = read_value(node, field, target, ctx)
+        pairs = zip(LINK_FIELDS, unnamed[:2], strict=False)
+        arguments = [tree.Setting(tree.Name(f.name, x.span), x) for f, x in pairs]
+        owner = Owner(f"link {axis}", path, statement.axis.span, is_block=False)
+        values = read_arguments([*arguments, *named], LINK_FIELDS, owner, ctx)
         if INVALID not in values.values():
             name = read_name(statement.axis, "an axis", ("hardware",), ctx)
             links.append(Link(name, **values))

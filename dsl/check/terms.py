@@ -65,7 +65,11 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         return read_price(node, field, target, ctx)
     if field.spec.family == "optimizer":
         return read_optax_call(node, target, ctx)
-    if field.spec.family is not None and field.item_field is None:
+    is_term = field.item_field is None
+    if field.spec.choices:  # A term may stand for a choice, as `gpu(...)` for `h100`.
+        word = node.name if isinstance(node, tree.Call) else node
+        is_term = bool(find_term(getattr(word, "text", ""), field.spec.family))
+    if field.spec.family is not None and is_term:
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
     is_list = isinstance(node, tree.List) or not field.scalar_types

@@ -10,15 +10,19 @@ precise locations. Schemes built in Python rely on these rules alone.
 from collections import Counter
 from collections.abc import Iterator
 from itertools import product
+from typing import Any
 
-from diamond.dsl.diagnostics.wording import did_you_mean, join_words
+from diamond.dsl.diagnostics.wording import did_you_mean, format_count, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
 from diamond.dsl.legality.timeline import list_clause_phases
 from diamond.dsl.vocabulary.base.arguments import list_fields
+from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.parallelism import Ensemble, Population
 from diamond.dsl.vocabulary.phases import Auto
+from diamond.dsl.vocabulary.queries import site_hardware
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.registry import FAMILIES
-from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Scheme
 
 MAX_AXES = 16
 MAX_PHASES = 100
@@ -57,14 +61,16 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
         is_link = block == "hardware"
         consequence = ", so its link has no effect" if is_link else ""
         for name in names:
-            if name in mesh_names:
+            is_hub = is_link and name == site_hardware.COORDINATOR
+            if name in mesh_names or (is_hub and site_hardware.find_hub_link(scheme)):
                 continue
+            fix = "add the sites' `link`" if is_hub else f"add `{name} = ...` to `mesh`"
             yield Finding(
                 "D043" if is_link else "D040",
                 f"there is no axis `{name}` in the mesh{consequence}",
                 (block, name),
                 expected=join_words(mesh_names) or "an axis that `mesh` declares",
-                help=did_you_mean(name, mesh_names) or f"add `{name} = ...` to `mesh`",
+                help=did_you_mean(name, mesh_names) or fix,
                 depends_on=(("mesh",),),
                 severity="warning" if is_link else "error",
             )
@@ -119,6 +125,34 @@ def check_unused_links(scheme: Scheme) -> Iterator[Finding]:
                 help="remove the link, or make the axis larger",
                 labels=((("mesh", link.axis), "its size"),),
                 severity="warning",
+            )
+
+
+def check_hardware_lists(scheme: Scheme) -> Iterator[Finding]:
+    """Requires that a list of devices or of rates has a value for each site."""
+    # For each setting, these are its path, its value, and the axis that it describes.
+    settings: list[Any] = [(("device",), scheme.device, scheme.mesh[:1])]
+    for link, field in product(scheme.hardware, LINK_FIELDS):
+        axes = [axis for axis in scheme.mesh if axis.name == link.axis]
+        settings.append(((link.axis, field.name), getattr(link, field.name), axes))
+    for path, values, axes in (x for x in settings if isinstance(x[1], tuple)):
+        counts = {x.size: f", or {x.size} for the members of `{x.name}`" for x in axes}
+        if (hosted := find_hosted_pipeline(scheme)) and set(axes) & set(hosted.axes):
+            counts.setdefault(hosted.num_hosts, f", or {hosted.num_hosts} for hosts")
+        if len(values) not in (counts or [1]):
+            yield Finding(
+                "D028",
+                f"`{path[-1]}` lists {format_count(len(values), 'value')}",
+                ("hardware", *path),
+                expected=f"one value without brackets{''.join(counts.values())}",
+                depends_on=(("mesh",), ("parallelism",)),
+            )
+        if MEASURED in values:
+            yield Finding(
+                "D029",
+                "a list cannot have `measured`, which differs between the machines",
+                ("hardware", *path, str(values.index(MEASURED))),
+                help="name that device, or describe it with `gpu(...)`",
             )
 
 

@@ -73,6 +73,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_conflicting_roles,
     mesh.check_unused_axes,
     mesh.check_unused_links,
+    mesh.check_hardware_lists,
     mesh.check_prices,
     mesh.check_open_terms,
     training.check_empty_scheme,

@@ -133,6 +133,9 @@ class _Formatter:
                     comma = "" if value is values[-1] else ","
                     # Each value continues the last line of the previous one.
                     prefix = f"{lines.pop()} "
+                    if isinstance(value, tree.Setting):
+                        prefix += f"{value.name.text} = "
+                        value = value.value
                     lines += self.format_value(prefix, value, comma, INDENT)
                 return lines
             case tree.StrategySetting(strategy, axis):

@@ -78,7 +78,9 @@ def build_node(
         case str():
             return tree.String(value)
         case tuple():
-            return tree.List(tuple(map(build_child, value)))
+            # Numbers keep their units, and choices their lack of quotes.
+            item_field = field if quantity or (field and field.spec.choices) else None
+            return tree.List(tuple(build_child(item, item_field) for item in value))
         case Price(amount, currency):
             return _build_number(amount, f"{currency}/h")
         case Auto():
@@ -136,7 +138,7 @@ def build_settings(
     return tuple(settings)
 
 
-def format_node(node: tree.Value | tree.Length) -> str:
+def format_node(node: tree.Value | tree.Length | tree.Setting) -> str:
     """Formats a value node on one line, preserving the spelling of numbers.
 
     Example:
@@ -161,6 +163,8 @@ def format_node(node: tree.Value | tree.Length) -> str:
             return f"{node.name.text}({', '.join(arguments)})"
         case tree.List():
             return f"[{', '.join(format_node(item) for item in node.items)}]"
+        case tree.Setting():
+            return format_statement(node)
         case tree.Range(low, high, is_log):
             return f"{format_node(low)} .. {format_node(high)}" + " log" * is_log
         case tree.Schedule():

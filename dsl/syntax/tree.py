@@ -151,10 +151,10 @@ class Include:
 
 @record
 class LinkSetting:
-    """`link axis = bandwidth[, latency]` in `hardware`."""
+    """`link axis = bandwidth[, latency][, down = bandwidth]` in `hardware`."""
 
     axis: Name
-    values: tuple[Value, ...]
+    values: tuple[Value | Setting, ...]
     span: Span = NO_SPAN
 
 

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.compression import *
 from diamond.dsl.vocabulary.consistency import *
 from diamond.dsl.vocabulary.data import *
 from diamond.dsl.vocabulary.evaluation import *
+from diamond.dsl.vocabulary.hardware import Gpu as Gpu
 from diamond.dsl.vocabulary.hardware import Hosts as Hosts
 from diamond.dsl.vocabulary.hardware import Price as Price
 from diamond.dsl.vocabulary.losses import *

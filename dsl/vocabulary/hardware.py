@@ -2,16 +2,20 @@
 
     hardware { device = h100; interruptions = hosts(every = 6 h, absence = 5 min) }
     hardware { device = measured; price = 2.10 USD/h }
+    hardware { device = [rtx4090, rtx3090, l4] }
 
-They serve estimates: whether a run fits, how long it takes and what it costs. None of
-them changes the training. In Python, times are in seconds.
+They serve estimates: whether a run fits, how long it takes and what it costs. The
+devices also decide where a new run cuts a pipeline whose stages have their own hosts.
+In Python, times are in seconds.
 """
 
 import re
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
+
+T = TypeVar("T")
 
 
 class Chip(NamedTuple):
@@ -66,11 +70,6 @@ class Accelerator(NamedTuple):
         return "gpu" if self.chip else "tpu"
 
     @property
-    def capability(self) -> int:
-        """The major compute capability of a GPU, or else 0."""
-        return self.chip.major if self.chip else 0
-
-    @property
     def device_kind(self) -> str:
         """The name that JAX reports for such a device if it is only described."""
         return f"NVIDIA {self.kind}" if self.chip else self.kind
@@ -106,6 +105,9 @@ ACCELERATORS = {
         "RTX 5090", 31.3, 1792e9, 50e9, (210, 105, 105, 1.6), Chip(12, 0, 170, 2.41, 96)
     ),
 }
+# The share of a GPU's memory that Diamond's commands take. The last tenth is left to
+# CUDA and NCCL, which allocate outside of JAX's pool.
+GPU_SHARE = 0.9
 # As a `device`: whatever the machine at hand has, with speeds that are measured on it.
 MEASURED = "measured"
 # The peaks by the whole name that JAX reports, for a run's share of the peak. A part of
@@ -135,6 +137,52 @@ def find_peak_flops(device_kind: str, product_type: str) -> float | None:
         if re.fullmatch(pattern, device_kind) and product_type in peaks:
             return peaks[product_type] * 1e12
     return None
+
+
+@record
+class Gpu(Term):
+    """Any other NVIDIA GPU, by three figures of its data sheet.
+
+    In all else it is taken to resemble an RTX 4090, whose products in fp32 are half as
+    fast. In Python, `memory` is in bytes, and `bandwidth` in bits a second.
+
+    Example:
+        >>> rtx4080 = Gpu(memory=16 * 2**30, tflops=97, bandwidth=8 * 717e9)
+    """
+
+    memory: float = arg("memory that the driver offers", unit="bytes", minimum=1000)
+    tflops: float = arg(
+        "dense TFLOP/s in bf16, with sums in fp32", minimum=0.001, maximum=1e6
+    )
+    bandwidth: float = arg("that of its memory", unit="bits_per_second", minimum=8)
+
+    def __str__(self) -> str:
+        return "gpu"
+
+
+# A key of `ACCELERATORS`, or a GPU that has none.
+Device = str | Gpu
+
+
+def find_accelerator(device: Device) -> Accelerator:
+    """Returns the figures of a device. The bare name `gpu` gives those of its model."""
+    row = ACCELERATORS["rtx4090" if str(device) == "gpu" else str(device)]
+    if isinstance(device, str):
+        return row
+    tflops = tuple(peak / row.tflops[0] * device.tflops for peak in row.tflops)
+    gib = device.memory / 2**30
+    return row._replace(gib=gib, bandwidth=device.bandwidth / 8, tflops=tflops)
+
+
+def pick_device(setting: Device | tuple[Device, ...] | None) -> Device | None:
+    """Returns the accelerator of a `device` setting that has the least memory."""
+    named: list[Device] = [x for x in as_tuple(setting or ()) if x != MEASURED]
+    return min(named, key=lambda each: find_accelerator(each).gib, default=None)
+
+
+def as_tuple(value: T | tuple[T, ...]) -> tuple[T, ...]:
+    """Returns the values of a setting that takes one for all sites, or a list."""
+    return value if isinstance(value, tuple) else (value,)
 
 
 @record
@@ -195,10 +243,11 @@ class Hardware(Term):
         default=None,
         family="interruptions",
     )
-    device: str | None = arg(
+    device: Device | tuple[Device, ...] | None = arg(
         "the kind of device for which `explain --certify` and `compile` compile and "
         "times are estimated; `measured` is the machine at hand. A run uses the "
-        "devices that it finds",
+        "devices that it finds. A list has one for each site",
+        family="device",
         default=None,
         choices=(*ACCELERATORS, MEASURED),
     )

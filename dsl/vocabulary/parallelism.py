@@ -94,8 +94,8 @@ class Pipeline(Term):
     )
     blocks: tuple[int, ...] = arg(
         "number of blocks of each stage; by default, the most even cut, in which "
-        "earlier stages get the blocks that are left over, or the cut that balances "
-        "the work if each stage has its own host; the first and the last may have 0",
+        "earlier stages get the blocks that are left over, or the cut that suits "
+        "the devices if each stage has its own host; the first and the last may have 0",
         default=(),
         minimum=0,
         allows_auto=True,

@@ -37,7 +37,7 @@ from diamond.dsl.vocabulary.base.entries import (
     RuleEntry,
 )
 from diamond.dsl.vocabulary.base.entries import TermEntry as TermEntry
-from diamond.dsl.vocabulary.hardware import Hosts
+from diamond.dsl.vocabulary.hardware import Gpu, Hosts
 from diamond.dsl.vocabulary.privacy import Private
 
 _OFFSETS = "offset", "exposure"
@@ -308,6 +308,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "strategy": STRATEGIES,
     "pipeline_compression": PIPELINE_COMPRESSION,
     "redundancy": REDUNDANCY,
+    "device": (TermEntry("gpu", Gpu),),
     "interruptions": (TermEntry("hosts", Hosts),),
 }
 

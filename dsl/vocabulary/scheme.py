@@ -23,7 +23,7 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.data import _IGNORED, Chats, Data
-from diamond.dsl.vocabulary.hardware import MEASURED, Hardware, Hosts, Price
+from diamond.dsl.vocabulary.hardware import Device, Hardware, Hosts, Price, pick_device
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.models import Model, OwnModel
 from diamond.dsl.vocabulary.parallelism import Strategy
@@ -47,7 +47,10 @@ class Axis(Term):
 class Link(Term):
     """The network along a mesh axis, for estimating communication time.
 
-    In Python, `bandwidth` is in bits per second and `latency` is in seconds.
+    In Python, `bandwidth` and `down` are in bits per second and `latency` is in
+    seconds. With `down`, `bandwidth` is only the rate at which a member sends. Each may
+    be a list with a value for each member. If the mesh has no axis `coordinator`, that
+    name means the link of the machine that relays the messages of all sites.
 
     If each stage of a pipeline has its own host, the link joins a host to the launcher,
     through which all messages pass. One between two stages thus crosses two such links.
@@ -57,13 +60,16 @@ class Link(Term):
     """
 
     axis: str = arg("name of the axis", is_identifier=True)
-    bandwidth: float = arg(
+    bandwidth: float | tuple[float, ...] = arg(
         "bandwidth available to one member; divide a shared link among its users",
         unit="bits_per_second",
         minimum=1.0,
     )
-    latency: float = arg(
+    latency: float | tuple[float, ...] = arg(
         "latency of a message", default=0.0, unit="seconds", minimum=0.0
+    )
+    down: float | tuple[float, ...] | None = arg(
+        "bandwidth towards a member", default=None, unit="bits_per_second", minimum=1.0
     )
 
 
@@ -158,7 +164,7 @@ class Scheme:
         policy: Limits on the traffic between sites, if any.
         interruptions: Host failure model for cost estimates, if any.
         device: The kind of accelerator that the scheme is meant for, or `"measured"`
-            for the machine at hand, if any.
+            for the machine at hand, if any. A list has one for each site.
         price: What one device costs an hour, if known.
         spot: The same on hosts that suffer `interruptions`, if known.
         vary: The settings that a sweep or a population may change.
@@ -185,7 +191,7 @@ class Scheme:
     shards: tuple[Shard, ...] = ()
     policy: Policy | None = None
     interruptions: Hosts | None = None
-    device: str | None = None
+    device: Device | tuple[Device, ...] | None = None
     price: Price | None = None
     spot: Price | None = None
     vary: tuple[Range | Choice, ...] = ()
@@ -217,9 +223,9 @@ class Scheme:
                 object.__setattr__(self, "train", train)
 
     @property
-    def accelerator(self) -> str | None:
-        """The key in `ACCELERATORS` that `device` names, or None if it names none."""
-        return None if self.device == MEASURED else self.device
+    def accelerator(self) -> Device | None:
+        """The accelerator that `device` names, or of several the smallest, if any."""
+        return pick_device(self.device)
 
 
 def drop_plugins(scheme: Scheme) -> Scheme:

@@ -108,6 +108,9 @@ class Job:
         plan = self.session.plan
         return uses_outermost_axis(plan, find_due_exchanges(plan, clock))
 
+    def recall_cut(self) -> None:
+        """Does nothing, since only the model of a `StageJob` is cut."""
+
     def find_start(self) -> tuple[int, int]:
         """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one."""
         step = self.store.checkpoints.latest_step()

@@ -108,6 +108,7 @@ def launch_islands(
             pin_pretrained, session, run, progress.note, checkpoint, has_members=True
         )
         start = start_hosts(session, job.store, schedule, progress.note, pin)
+        job.recall_cut()  # A new branch has only now got its checkpoint.
         journal = stack.enter_context(
             Journal(
                 run,

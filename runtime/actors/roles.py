@@ -60,7 +60,9 @@ def open_job(
     warn: Callable[[str], None] = warnings.warn,
 ) -> Job:
     """Binds a session to its run directory. Under `hosted`, the members are stages."""
-    return StageJob(hosted, session, run, warn) if hosted else Job(session, run, warn)
+    job = StageJob(hosted, session, run, warn) if hosted else Job(session, run, warn)
+    job.recall_cut()
+    return job
 
 
 def make_coordinator(

@@ -6,7 +6,7 @@ times, how the data is read, and what leaves each *site*, or holder of data.
 
 import jax
 
-from diamond.compiler.cost.machine import Machine, find_transport
+from diamond.compiler.cost.machine import Machine, find_transport, look_up_slowest
 from diamond.compiler.islands.wire_format import describe_pushes
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.attention import describe_attention, list_attention
@@ -47,10 +47,12 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
     peaks = estimate_session_peaks(session, plan)
     if not session.regime.is_on_host:
         sections.append(describe_peaks(peaks, "estimated"))
-    if (device := session.scheme.accelerator) is not None:
+    device = session.scheme.accelerator
+    if known := machine or look_up_slowest(session.scheme):
         # The trace does not show how XLA's partitioner will divide the activations.
         size, is_whole = max(peaks.values()), not plan.partitioned_axes
-        sections.append(targets.describe_fit(device, size, "estimated", is_whole))
+        fits = targets.describe_fits(session.scheme, known, size, "estimated", is_whole)
+        sections.append(fits)
     # On a CPU there is no kernel to choose. Elsewhere, the scheme's `device` counts.
     if device is not None or jax.default_backend() != "cpu":
         choices = list_attention(plan, session.task, shapes, describe_device(device))

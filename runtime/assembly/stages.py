@@ -5,7 +5,7 @@ same scheme needs other memory, bytes and time under `launch --engine actors`, b
 stage then holds only its own part, and does not wait for a common tick.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from diamond.dsl.diagnostics.wording import (
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices
 from diamond.runtime import targets
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.data.compact import estimate_packed_shapes
@@ -49,6 +50,7 @@ class StageReport(NamedTuple):
         is_compiled: Whether the memory is that of XLA's compiler, and no estimate.
         batch_bytes: What the first site also uploads in a step under `serve`, where
             the others have no data.
+        machine: The speeds and the memory of a device, if the scheme names one.
     """
 
     hosted: HostedPipeline
@@ -56,16 +58,33 @@ class StageReport(NamedTuple):
     time: PipelineTime | None
     is_compiled: bool = False
     batch_bytes: float = 0.0
+    machine: Machine | None = None
+
+    def list_sites(self) -> list[dict[str, Any]]:
+        """Returns each site's device and its verdict, if the scheme has a `device`."""
+        if (machine := self.machine) is None:
+            return []
+        hosted, sites = self.hosted, []
+        # The virtual devices of a CPU share the memory of their host.
+        num_sharing = hosted.num_host_devices if machine.platform == "cpu" else 1
+        for site in range(hosted.num_hosts):
+            replica, stage = divmod(site, hosted.axis.size)
+            name, usable = "this machine", machine.memory // num_sharing
+            if named := list_stage_devices(hosted, stage):
+                name, usable = str(named[replica]), count_usable_bytes(named[replica])
+            fits = self.stages[stage].peak_bytes <= usable
+            sites.append({"device": name, "usable_bytes": usable, "fits": fits})
+        return sites
 
     def list_rows(self) -> list[dict[str, Any]]:
         """Returns the figures of each stage, under their keys in JSON."""
-        device = self.hosted.scheme.accelerator
+        fits = [site["fits"] for site in self.list_sites()]
         return [
             {
                 "blocks": len(stage.part.blocks),
                 "parameters": stage.plan.num_parameters,
                 "peak_bytes": stage.peak_bytes,
-                "fits": device and stage.peak_bytes <= count_usable_bytes(device),
+                "fits": all(fits[index :: len(self.stages)]) if fits else None,
                 "upload_bytes": count_upload_bytes(self.hosted, stage),
                 "idle_share": self.time and self.time.idle_shares[index],
             }
@@ -79,6 +98,7 @@ class StageReport(NamedTuple):
             "hosts": self.hosted.num_hosts,
             "is_compiled": self.is_compiled,
             "stages": self.list_rows(),
+            "sites": self.list_sites(),
             "batch_bytes": self.batch_bytes,
             "step_seconds": self.time and self.time.step.seconds,
             "fast_link_seconds": self.time and self.time.step.compute,
@@ -98,6 +118,7 @@ class StageReport(NamedTuple):
             f"a host for each stage (`{self._command}`)",
             "in the sections above, all stages run one program in lockstep instead",
             *format_table(rows),
+            *self._describe_sites(),
             "under `serve`, the first also uploads the batch, about "
             f"{format_bytes(self.batch_bytes)} a step",
             *self._describe_time(),
@@ -114,18 +135,21 @@ class StageReport(NamedTuple):
 
     def describe_excess(self) -> str | None:
         """Returns the text of a warning, if a stage does not fit on its device."""
-        device, name = self.hosted.scheme.accelerator, self.hosted.axis.name
-        rows = enumerate(self.list_rows())
-        large = [f"{name} {index}" for index, row in rows if not row["fits"]]
-        if device is None or not large:
+        name, rows = self.hosted.axis.name, enumerate(self.list_rows())
+        large = [f"{name} {index}" for index, row in rows if row["fits"] is False]
+        if not large:
             return None
-        most = format_bytes(max(stage.peak_bytes for stage in self.stages))
         return (
-            f"with a host for each stage, {join_words(large, 'and')} would not fit on "
-            f"{device}, with up to {most} of {format_bytes(count_usable_bytes(device))}"
-            ": use more stages, more `microbatches`, other `blocks`, `remat = block`, "
-            "or several devices for a stage"
+            f"with a host for each stage, {join_words(large, 'and')} would not fit: "
+            f"{advise_on_memory(self.hosted.scheme)}"
         )
+
+    def _describe_sites(self) -> Iterator[str]:
+        for index, site in enumerate(self.list_sites()):
+            verdict = "fits" if site["fits"] else "does not fit"
+            needed = format_bytes(self.stages[index % len(self.stages)].peak_bytes)
+            usable = format_bytes(site["usable_bytes"])
+            yield f"site {index} {verdict} on {site['device']}: {needed} of {usable}"
 
     @property
     def _command(self) -> str:
@@ -149,6 +173,16 @@ class StageReport(NamedTuple):
             rows += ([*cells, ""] for cells in tabulate_tariff(scheme, [run]))
         note = "a message crosses two links: the sender's, and then the receiver's"
         return [*format_table(rows), note]
+
+
+def advise_on_memory(scheme: Scheme) -> str:
+    """Returns the ways to make a stage smaller that the scheme has not taken yet."""
+    ways = ["other `blocks`", "more stages", "more `microbatches`"]
+    if getattr(scheme.train.adapt, "base", None) not in ("nf4", "mxfp4"):
+        ways.append("`adapt = lora(base = nf4)`")
+    if scheme.train.remat != "block":
+        ways.append("`remat = block`")
+    return f"use {', '.join(ways)}, or several devices for a stage"
 
 
 def find_runnable_stages(scheme: Scheme) -> HostedPipeline | None:
@@ -193,4 +227,5 @@ def report_stages(
         )
     time = estimate_pipeline_time(hosted, stages, machine) if machine else None
     batch = estimate_packed_shapes(shapes, session.data.num_classes)
-    return StageReport(hosted, stages, time, bool(devices), count_message_bytes(batch))
+    batch_bytes = count_message_bytes(batch)
+    return StageReport(hosted, stages, time, bool(devices), batch_bytes, machine)

@@ -19,6 +19,7 @@ from diamond.dsl.diagnostics.wording import (
     format_table,
 )
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary.hardware import as_tuple
 from diamond.runtime.checkpoints.identity import read_versions
 from diamond.runtime.cli.compare_training import Comparison, Row
 from diamond.runtime.cli.compare_variants import (
@@ -79,7 +80,7 @@ def _to_json(comparison: Comparison) -> dict[str, Any]:
             {
                 **row.variant._asdict(),
                 "axis": find_compared_axis(scheme),
-                "device": scheme.device,
+                "device": _name_devices(scheme.device),
                 **convert(row.measures._asdict()),
                 "trials": trials,
             }
@@ -206,7 +207,8 @@ def _describe_estimates(rows: list[Row]) -> Iterator[str]:
     for row in rows:
         scheme = row.candidate.scheme
         engine = f"--engine {row.measures.engine}"
-        text = "; ".join([f"device = {scheme.device}", *describe_links(scheme), engine])
+        device = _name_devices(scheme.device)
+        text = "; ".join([f"device = {device}", *describe_links(scheme), engine])
         labels.setdefault(text, []).append(row.label)
     for text, names in labels.items():
         subject = "" if len(labels) == 1 else f" of {', '.join(names)}"
@@ -256,3 +258,7 @@ def _format_interval(
 
 def _format_number(value: float) -> str:
     return f"{value:,.0f}" if 100 <= value < 1e9 else f"{value:.3g}"
+
+
+def _name_devices(device: Any) -> str | None:
+    return ", ".join(map(str, as_tuple(device or ()))) or None

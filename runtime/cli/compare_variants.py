@@ -14,6 +14,7 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_seconds, format_si, shorten
 from diamond.dsl.vocabulary import AllReduce, Link, Scheme
+from diamond.dsl.vocabulary.queries.site_hardware import find_slowest_rates
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import InvalidSchemeError
@@ -161,11 +162,12 @@ def describe_exchange(scheme: Scheme) -> str:
 
 
 def describe_links(scheme: Scheme) -> list[str]:
-    """Returns each link as `hardware` would have it."""
+    """Returns each link as `hardware` would have it, with its slowest figures."""
     return [
-        f"link {link.axis} = {format_si(link.bandwidth, 'bit/s')}, "
-        f"{format_seconds(link.latency)}"
+        f"link {link.axis} = {format_si(up, 'bit/s')}, {format_seconds(latency)}"
+        + f", down = {format_si(down, 'bit/s')}" * (up != down)
         for link in scheme.hardware
+        for up, down, latency in [find_slowest_rates(link)]
     ]
 
 

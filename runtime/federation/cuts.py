@@ -11,6 +11,11 @@ from diamond.runtime.checkpoints.layout import MESH_FIELD, find_pipeline
 BLOCKS_FIELD = "blocks of the stages"
 
 
+def find_blocks(meta: Meta) -> str | None:
+    """Returns the blocks of the stages as a text, if the sites are stages."""
+    return read_cut(meta)[0] or None
+
+
 def read_cut(meta: Meta) -> list[str]:
     """Returns the blocks of the stages and the number of replicas, as texts."""
     fields = meta.get("fields", {})

@@ -133,22 +133,25 @@ class SiteStore:
             if is_changed and is_accepted:
                 store.forget_checksums()
         store.load_checksums()
+        self.check_disk()
+        self._outdated_steps = store.saved_steps if changes else set()
+        return Start(step, saved, store.meta, changes, store.run.path)
+
+    def check_disk(self) -> None:
+        """Raises `SetupError` unless all checkpoints that are kept at once will fit."""
         # The oldest checkpoint is deleted only once a new one is complete, and `keep`
         # holds on to one more.
         train = self._scheme.train
         count = MAX_TO_KEEP + 1 + (train.keep is not None)
         if isinstance(train.steps, int):
             count = min(count, train.steps)
-        self.checkpoints.check_free_space(self._program.abstract_state, count)
-        if STAGE in store.meta:
+        state = self._program.abstract_state
+        self.checkpoints.check_free_space(state, count)
+        if STAGE in self._store.meta:
             try:
-                self.checkpoints.check_free_space(
-                    self._program.abstract_state, count + 1
-                )
+                self.checkpoints.check_free_space(state, count + 1)
             except SetupError as error:
-                store.warn(as_warning(f"a slow copy keeps one more, but {error}"))
-        self._outdated_steps = store.saved_steps if changes else set()
-        return Start(step, saved, store.meta, changes, store.run.path)
+                self._store.warn(as_warning(f"a slow copy keeps one more, but {error}"))
 
     def list_histories(self) -> list[list[Any]]:
         """Returns `[step, history]` for each checkpoint, except of another cut."""

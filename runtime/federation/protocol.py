@@ -98,6 +98,7 @@ class Offer(Message, kind="scheme"):
         origin: `[step, history]` of the checkpoint that the run branches from, if any.
         base: The digests of a pretrained model, if any; see `base_copies.py`.
         description: What the stages of a pipeline know of its data, once it is settled.
+        cut: The blocks of each stage of a pipeline, once its training has begun.
         plugins: The digest of each plugin by its file name. No code is ever sent.
     """
 
@@ -111,6 +112,7 @@ class Offer(Message, kind="scheme"):
     origin: Any = None
     base: dict[str, dict[str, str]] | None = None
     description: Any = field(default=None, kw_only=True)
+    cut: str | None = field(default=None, kw_only=True)
     plugins: dict[str, Any] = field(kw_only=True)
 
 

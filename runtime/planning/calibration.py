@@ -15,7 +15,7 @@ from pathlib import Path
 import jax
 
 from diamond.compiler.cores import count_cores
-from diamond.compiler.cost.machine import Machine, look_up_machine
+from diamond.compiler.cost.machine import Machine, look_up_slowest
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.data.dataset import LogFn, no_log
@@ -39,9 +39,8 @@ def find_machine(scheme: Scheme, note: LogFn = no_log) -> Machine | None:
     if scheme.device is None:
         return None
     precision = scheme.train.precision
-    if scheme.device != MEASURED:
-        named = look_up_machine(scheme.device, precision)
-        return dataclasses.replace(named, memory=count_usable_bytes(scheme.device))
+    if (named := look_up_slowest(scheme)) and scheme.accelerator:
+        return dataclasses.replace(named, memory=count_usable_bytes(scheme.accelerator))
     path = find_cache_file(precision)
     if machine := _read_machine(path) or _UNSAVED.get(path):
         return machine

@@ -21,7 +21,7 @@ from diamond.compiler.islands.stages.timing import (
 )
 from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.passes import replan
-from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
 from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
@@ -32,11 +32,14 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_filled
 from diamond.dsl.vocabulary import Local, Scheme
+from diamond.dsl.vocabulary.hardware import Device
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices, scale_link
 from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.comparison.measures import refuse_engine
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
 from diamond.runtime.planning.decisions import Values
@@ -67,6 +70,8 @@ class Candidate(NamedTuple):
             which take long to trace.
         stages: The estimate of each stage of a pipeline, if they have their own hosts.
             `plan` is then that of the first stage, but with all axes of the mesh.
+        device: If the stages have unequal devices, the one that is fullest. `memory`
+            is then that of its stage.
     """
 
     values: Values
@@ -77,6 +82,7 @@ class Candidate(NamedTuple):
     memory: int
     counts_coding: bool = False
     stages: Sequence[StageEstimate] = ()
+    device: Device | None = None
 
     @property
     def hosted(self) -> HostedPipeline | None:
@@ -173,10 +179,10 @@ class Pricer:
     def count_coding(self, candidate: Candidate) -> Candidate:
         """Returns a candidate whose memory is that of a step with its exchanges."""
         key = replan.make_message_key(candidate.scheme)
-        if key not in self._peaks and (hosted := candidate.hosted):
-            stages = self.stages.trace(hosted, counts_coding=True)
-            self._peaks[key] = max(stage.peak_bytes for stage in stages)
-        elif key not in self._peaks:
+        if hosted := candidate.hosted:
+            both = [*self.stages.trace(hosted, counts_coding=True), *candidate.stages]
+            return candidate._replace(counts_coding=True, **_find_fullest(hosted, both))
+        if key not in self._peaks:
             session = self._layouts[replan.make_layout_key(candidate.scheme)].session
             plan = add_activation_memory(
                 candidate.plan,
@@ -189,8 +195,11 @@ class Pricer:
         memory = max(candidate.memory, self._peaks[key])
         return candidate._replace(memory=memory, counts_coding=True)
 
-    def count_usable_bytes(self, plan: Plan) -> int:
+    def count_usable_bytes(self, candidate: Candidate) -> int:
         """Returns the largest estimate that is taken to fit on a device."""
+        if candidate.device:
+            return math.floor(USABLE_MEMORY * count_usable_bytes(candidate.device))
+        plan = candidate.plan
         num_sharing = 1
         if self.machine.platform == "cpu" and plan.axes:
             # Each member of the outermost axis is a machine like this one.
@@ -207,9 +216,9 @@ class Pricer:
             return Candidate(values, scheme, plan, None, (), memory)
         scheme, stages = self.stages.estimate(hosted)
         plan = replace(stages[0].plan, axes=make_mesh_axes(scheme))
-        memory = max(stage.peak_bytes for stage in stages)
         is_whole = not scheme.replicas  # Without exchanges, nothing is left to count.
-        return Candidate(values, scheme, plan, None, (), memory, is_whole, stages)
+        candidate = Candidate(values, scheme, plan, None, (), 0, is_whole, stages)
+        return candidate._replace(**_find_fullest(hosted, stages))
 
     def _plan(self, scheme: Scheme) -> tuple[Scheme, Plan]:
         """Returns a scheme with its epochs as steps, and its plan."""
@@ -256,24 +265,34 @@ class Pricer:
 
     def price_at(self, candidate: Candidate, axis: str, bandwidth: float) -> Candidate:
         """Returns a candidate as it would be with another bandwidth over an axis."""
-
-        def move(plan: Plan) -> Plan:
-            axes = (
-                replace(each, bandwidth=bandwidth) if each.name == axis else each
-                for each in plan.axes
-            )
-            return replace(plan, axes=tuple(axes))
-
         links = (
-            replace(link, bandwidth=bandwidth) if link.axis == axis else link
+            scale_link(link, bandwidth) if link.axis == axis else link
             for link in candidate.scheme.hardware
         )
+        scheme = replace(candidate.scheme, hardware=tuple(links))
+
+        def move(plan: Plan) -> Plan:
+            axes = (replace(x, **describe_axis_link(scheme, x.name)) for x in plan.axes)
+            return replace(plan, axes=tuple(axes))
+
         moved = candidate._replace(
-            scheme=replace(candidate.scheme, hardware=tuple(links)),
+            scheme=scheme,
             plan=move(candidate.plan),
             stages=[x._replace(plan=move(x.plan)) for x in candidate.stages],
         )
         return self.reprice(moved, candidate.penalty)
+
+
+def _find_fullest(hosted: HostedPipeline, stages: list[StageEstimate]) -> Any:
+    """Returns a candidate's `memory` and `device`, from one or more lists of stages."""
+    if not isinstance(hosted.scheme.device, tuple):
+        return {"memory": max(stage.peak_bytes for stage in stages)}
+    options: list[dict[str, Any]] = [
+        {"memory": stage.peak_bytes, "device": device}
+        for index, stage in enumerate(stages)
+        for device in list_stage_devices(hosted, index % hosted.axis.size)
+    ]
+    return max(options, key=lambda x: x["memory"] / count_usable_bytes(x["device"]))
 
 
 def count_steps(plan: Plan, penalty: Penalty | None) -> int:

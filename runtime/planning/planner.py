@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
+from diamond.compiler.cost.machine import Machine, is_bus
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import iter_strategy_axes
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
@@ -83,7 +84,7 @@ def search_file(
             note("`hardware` names no `device`, so the plan is for this machine")
         machine = find_machine(replace(scheme, device=scheme.device or MEASURED), note)
         assert machine is not None
-    buses = [link.axis for link in scheme.hardware if link.bandwidth >= BUS_BANDWIDTH]
+    buses = [axis.name for axis in make_mesh_axes(scheme) if is_bus(axis)]
     if buses and machine.platform == "cpu":
         note(
             f"the CPU devices along {join_words(buses, 'and')} are taken to share a "

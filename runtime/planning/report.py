@@ -74,6 +74,8 @@ def format_report(search: Search, rows: Sequence[Row]) -> str:
     if rows[0].run.money is None:
         table = [[*cells[:4], *cells[5:]] for cells in table]
     devices = f"{best.plan.num_devices} x {search.pricer.machine.name}"
+    if isinstance(best.scheme.device, tuple):
+        devices = ", ".join(map(str, best.scheme.device))
     lines = [
         f"the {TITLES[search.goal.objective]} ways to the loss of "
         f"{best.plan.steps:,} synchronous steps on {devices}, estimated",
@@ -181,10 +183,10 @@ def describe_failure(search: Search, row: Row) -> str | None:
     what = "; ".join(describe_values(search.decisions, row.candidate.values))
     closest = f"the closest ({what})" if what else "the scheme"
     if not search.fits(row.candidate):
-        machine = search.pricer.machine
-        usable = search.pricer.count_usable_bytes(row.candidate.plan)
+        device = row.candidate.device or search.pricer.machine.name
+        usable = search.pricer.count_usable_bytes(row.candidate)
         return (
-            f"nothing fits on `{machine.name}`: {closest} needs "
+            f"nothing fits on `{device}`: {closest} needs "
             f"{format_bytes(row.candidate.memory)} of a device, and "
             f"{format_bytes(usable)} can be relied on. Shard over "
             "more axes (`auto over AXIS`), or set `train.remat` or `train.accumulate`"

@@ -147,7 +147,7 @@ class Search:
 
     def fits(self, candidate: Candidate) -> bool:
         """Whether a candidate's memory, as far as it is known, fits on a device."""
-        return candidate.memory <= self.pricer.count_usable_bytes(candidate.plan)
+        return candidate.memory <= self.pricer.count_usable_bytes(candidate)
 
     def _is_too_rough(self, candidate: Candidate) -> bool:
         """Whether the temporaries of a candidate's exchanges could change its rank."""
@@ -158,7 +158,7 @@ class Search:
     def _rank(self, candidate: Candidate) -> tuple[float, ...]:
         run = self.get_run(candidate)
         excess, *costs = self.goal.rank_run(run)
-        memory = max(candidate.memory, self.pricer.count_usable_bytes(candidate.plan))
+        memory = max(candidate.memory / self.pricer.count_usable_bytes(candidate), 1)
         if self.goal.objective == "memory":
             costs.insert(0, candidate.memory)
         # The step tells apart runs that interruptions would never let end.

@@ -19,6 +19,7 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.site_hardware import find_link, find_slowest_rates
 from diamond.runtime.assembly.stages import find_runnable_stages
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.training.session import Session
@@ -36,8 +37,8 @@ def find_planned_stages(scheme: Scheme) -> HostedPipeline | None:
     hosted = find_runnable_stages(scheme)
     if hosted is None or len(hosted.axes) == 1:
         return hosted
-    links = (link for link in scheme.hardware if link.axis == hosted.axis.name)
-    return hosted if any(link.bandwidth < BUS_BANDWIDTH for link in links) else None
+    rates = find_slowest_rates(find_link(scheme, hosted.axis.name))
+    return hosted if rates.bandwidth < BUS_BANDWIDTH else None
 
 
 def list_cuts(num_blocks: int, num_stages: int, every: int) -> list[tuple[int, ...]]:
@@ -140,7 +141,10 @@ class StageTraces:
         return self._sessions[key]
 
     def _cut(self, hosted: HostedPipeline) -> tuple[StagePart, ...]:
-        session, key = self._get_session(hosted), (hosted.axis, hosted.pipeline.blocks)
+        session = self._get_session(hosted)
+        key: Hashable = hosted.axis, hosted.pipeline.blocks
+        if hosted.scheme.accelerator and not hosted.pipeline.blocks:
+            key = replan.make_layout_key(hosted.scheme)  # The cut follows the memory.
         if key not in self._parts:
             self._parts[key] = cut_model(hosted, session.task, session.step_shapes)
         return self._parts[key]

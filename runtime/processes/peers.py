@@ -15,6 +15,7 @@ import json
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import astuple
 from typing import Any, Protocol, TypeVar
 
 from diamond.dsl.vocabulary import Link
@@ -250,7 +251,7 @@ def gather_results(peers: Peers, function: Callable[[], Any]) -> list[Any]:
 
 def share_links(peers: Peers, links: Sequence[Link]) -> tuple[Link, ...]:
     """Returns rank 0's links, by which all ranks must choose the same collectives."""
-    first = peers.all_gather([[x.axis, x.bandwidth, x.latency] for x in links])[0]
+    first = peers.all_gather([astuple(link) for link in links])[0]
     return tuple(Link(*fields) for fields in first)
 
 

@@ -23,7 +23,9 @@ from diamond.runtime.training.session import Session
 
 def _open_mesh(session: Session, note: LogFn) -> Backend:
     program, kind = session.program, session.scheme.accelerator
-    if kind and (other := describe_mismatch(kind, list(program.mesh.devices.flat))):
+    is_named = kind == session.scheme.device  # The sites of a list differ on purpose.
+    devices = list(program.mesh.devices.flat)
+    if kind and is_named and (other := describe_mismatch(kind, devices)):
         note(other)
     if program.executables.platform != "cpu":
         device = program.mesh.abstract_mesh.abstract_device

@@ -9,6 +9,7 @@ them is then its *owner*, which updates it.
 
 import functools
 import itertools
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -16,8 +17,8 @@ import jax
 import jax.numpy as jnp
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.compat import dce_jaxpr
-from diamond.compiler.islands.stages.balance import balance_blocks
+from diamond.compiler.compat import dce_jaxpr, make_abstract_mesh
+from diamond.compiler.islands.stages import balance
 from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.offload.sections import NoSectionsError, Sections, select_block
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
@@ -27,6 +28,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     drop_blocks,
     lift_blocks,
 )
+from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.program.estimation.count_work import count_work
 from diamond.compiler.program.measure import trace_model
@@ -146,7 +148,7 @@ def cut_model(
     """Returns the part of each stage, without using any device.
 
     Args:
-        hosted: The pipeline. Unless it sets `blocks`, the cut balances the work.
+        hosted: The pipeline. Unless it sets `blocks`, `balance.py` chooses the cut.
         task: The whole model, without a pipeline.
         batch_shapes: The shapes of a global batch.
 
@@ -160,13 +162,14 @@ def cut_model(
         train_batch[EXAMPLE_INDICES] = jax.ShapeDtypeStruct((1,), jnp.uint32)
     shapes, scheme = trace_model(task), hosted.scheme
     loss = make_section_loss(make_local_loss((), UNSHARDED, task), task)
+    plan = functools.partial(plan_scheme, hosted.join_stages(), task, batch_shapes)
     try:
         path = task.block_use.path
         _check_task(task, lift_blocks(shapes, path))
         train = StageFunction(loss, shapes, scheme, path)
         train.sections.check(train_batch)
         measure = StageFunction(task.measure, shapes, scheme, path)
-        counts = _count_blocks(hosted, train, shapes, train_batch)
+        counts = _count_blocks(hosted, train, shapes, train_batch, plan)
         stops = list(itertools.accumulate(counts))
         parts = []
         for stage, stop in enumerate(stops):
@@ -212,9 +215,9 @@ def _check_task(task: Task, shapes: Params) -> None:
 
 
 def _count_blocks(
-    hosted: HostedPipeline, function: StageFunction, shapes: Params, batch: Any
+    hosted: HostedPipeline, function: StageFunction, shapes: Any, batch: Any, plan: Any
 ) -> tuple[int, ...]:
-    """Returns the number of blocks of each stage."""
+    """Returns the number of blocks of each stage. `plan()` plans the whole model."""
     num_blocks = function.num_blocks
     counts = count_stage_blocks(hosted.scheme, num_blocks)
     if sum(counts) != num_blocks or (min(counts) < 1 and not hosted.pipeline.blocks):
@@ -225,17 +228,29 @@ def _count_blocks(
         )
     if hosted.pipeline.blocks:
         return counts
+    # A run keeps its cut, unless it now has other numbers of stages or blocks.
+    saved = tuple(map(int, re.findall(r"\d{1,9}", hosted.saved_cut or "")))
+    if (len(saved), sum(saved)) == (len(counts), num_blocks):
+        return saved
     x = function.trace_input(batch)
 
     def count_flops(section: Callable[..., Any]) -> float:
-        work = count_work(_trace_live(section, shapes, x, batch)[0])
+        # Layers choose their code by the device, but all machines must count alike.
+        cpu = make_abstract_mesh({}, jax.sharding.AbstractDevice("cpu", None, "cpu"))
+        with jax.sharding.use_abstract_mesh(cpu):
+            work = count_work(_trace_live(section, shapes, x, batch)[0])
         return work.product_flops + work.elements
 
     only_head = StagePart(range(0), is_first=False, is_last=True)
     head = count_flops(functools.partial(function, only_head))
     block = count_flops(lambda p, *rest: function.apply_block(p, 0, *rest))
+    load = balance.weigh_work(len(counts), head / block)
+    if hosted.scheme.accelerator and hosted.saved_cut != "":
+        parts = StagePart(range(0), True, False), StagePart(range(1), False, False)
+        paths = [_find_read(function, p, shapes, batch) for p in (*parts, only_head)]
+        load = balance.weigh_devices(hosted, plan(), paths, (block, head), x)
     bottleneck = get_bottleneck(hosted.scheme)
-    return balance_blocks(counts, head / block, bottleneck.every if bottleneck else 1)
+    return balance.balance_blocks(counts, load, bottleneck.every if bottleneck else 1)
 
 
 def _find_read(

@@ -4,14 +4,14 @@ The `link` of the stages' axis describes each host's connection to the coordinat
 `latency` is one way over that connection, so a message between two stages pays it
 twice. As on any axis, its `bandwidth` is that of one device in each direction, and a
 host has that of all its devices together. The exchanges between replicas go over the
-same connection, at the speed of the replicas' `link`.
+same connection, at the speed of the replicas' `link`. Each host may have a device and
+a link of its own, and all share that of the coordinator.
 
 `cost/stages.py` simulates the step.
 """
 
-import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from typing import Any, NamedTuple
 
 import jax
@@ -22,7 +22,7 @@ from diamond.compiler.cost.compute import (
     estimate_update_seconds,
 )
 from diamond.compiler.cost.goodput import compute_goodput
-from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.compiler.cost.money import RunCost, price_tariffs
 from diamond.compiler.cost.overlap import is_overlapped
 from diamond.compiler.cost.stages import StageTimes, Transfer, simulate_step
@@ -34,10 +34,13 @@ from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.plan.transports import FRAME_RATIO
 from diamond.dsl.vocabulary import Axis
+from diamond.dsl.vocabulary.queries import site_hardware as sites
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 
 # A message begins with a header in JSON, which grows with each array that it describes.
 _HEADER_BYTES, _ARRAY_HEADER_BYTES = 89, 27
+# The hosts that send a message, and those that receive it. The slowest of each counts.
+_Ends = tuple[Sequence[int], Sequence[int]]
 
 
 class PipelineTime(NamedTuple):
@@ -51,13 +54,6 @@ class PipelineTime(NamedTuple):
 
     step: StepTime
     idle_shares: list[float]
-
-
-class _HostLink(NamedTuple):
-    """The bits a second of a whole host, and the seconds of one way."""
-
-    bandwidth: float
-    latency: float
 
 
 def count_message_bytes(arrays: Any) -> float:
@@ -78,11 +74,23 @@ def estimate_pipeline_time(
     hosted: HostedPipeline, stages: Sequence[StageEstimate], machine: Machine
 ) -> PipelineTime:
     """Returns the mean over all steps of a run, without compilation and evaluation."""
+    # The slowest replica sets the pace. They can differ only if `hardware` has a list.
+    values = (x for link in hosted.scheme.hardware for x in astuple(link))
+    may_differ = any(isinstance(x, tuple) for x in (hosted.scheme.device, *values))
+    replicas = range(hosted.num_replicas if may_differ else 1)
+    times = (_time_replica(hosted, stages, machine, each) for each in replicas)
+    return max(times, key=lambda time: time.step.seconds)
+
+
+def _time_replica(
+    hosted: HostedPipeline, stages: Sequence[StageEstimate], machine: Machine, rank: int
+) -> PipelineTime:
+    """Returns the time of a step if no replica were slower than that of this `rank`."""
     name, count = hosted.axis.name, stages[0].plan.accumulate
-    link = _find_link(hosted, hosted.axis)
-    if math.isinf(link.bandwidth):  # No link separates the stages, so they share cores.
+    if not sites.find_link(hosted.scheme, name):  # The stages then share their cores.
         machine = replace(machine, num_hosts=machine.num_hosts * len(stages))
-    times = [_time_stage(hosted, stage, machine, link) for stage in stages]
+    hosts = enumerate(stages, rank * len(stages))
+    times = [_time_stage(hosted, stage, machine, host) for host, stage in hosts]
     fast = simulate_step([StageTimes(*each[:3]) for each in times], count)
     seconds = simulate_step(times, count)
     sending = max(x.activations.upload + x.gradients.upload for x in times)
@@ -91,8 +99,8 @@ def estimate_pipeline_time(
     if rate := max(_find_round_rate(stage.plan) for stage in stages):
         # The steps with a round are simulated apart, and count by how often they occur.
         times_with_round = [
-            _add_round(hosted, *pair, machine, rate)
-            for pair in zip(stages, times, strict=True)
+            _add_round(hosted, stage, times[index], machine, rate, index)
+            for index, stage in enumerate(stages)
         ]
         name, rounds = hosted.axes[0].name, (x.round for x in times_with_round)
         wire[name] = rate * max(x.upload for x in rounds if x)
@@ -116,20 +124,18 @@ def price_stage_runs(
     return price_tariffs(hosted.scheme, "actors", step, goodput, steps, num_devices)
 
 
-def _find_link(hosted: HostedPipeline, axis: Axis) -> _HostLink:
-    """Returns a whole host's link along an axis. It is free if none is declared."""
-    for link in hosted.scheme.hardware:
-        if link.axis == axis.name:
-            return _HostLink(link.bandwidth * hosted.num_host_devices, link.latency)
-    return _HostLink(math.inf, 0.0)
-
-
-def _time_transfer(link: _HostLink, upload: float, download: float) -> Transfer:
+def _time_transfer(
+    hosted: HostedPipeline, axis: Axis, ends: _Ends, upload: float, download: float
+) -> Transfer:
     """Returns the times of a message of which so many bytes go up, and come down."""
-    seconds_per_byte = 8 / link.bandwidth
-    return Transfer(
-        upload * seconds_per_byte, download * seconds_per_byte, link.latency
-    )
+    out, into = ([sites.find_host_rates(hosted, axis, x) for x in end] for end in ends)
+    hub = sites.find_slowest_rates(sites.find_hub_link(hosted.scheme))
+    up, down = min(x.up for x in out), min(x.down for x in into)
+    # The simulation charges the same latency on both ways, so it gets their mean.
+    latency = hub.latency + sum(max(x.latency for x in end) for end in (out, into)) / 2
+    bits = 8 * hosted.num_replicas  # All replicas share the coordinator's link.
+    relayed = bits * upload / hub.down, bits * download / hub.up
+    return Transfer(8 * upload / up, 8 * download / down, latency, relayed)
 
 
 def _count_messages(hosted: HostedPipeline, stage: StageEstimate) -> dict[str, float]:
@@ -145,9 +151,15 @@ def _count_messages(hosted: HostedPipeline, stage: StageEstimate) -> dict[str, f
 
 
 def _time_stage(
-    hosted: HostedPipeline, stage: StageEstimate, machine: Machine, link: _HostLink
+    hosted: HostedPipeline, stage: StageEstimate, machine: Machine, host: int
 ) -> StageTimes:
     """Returns the times of a stage in a step without a round of the replicas."""
+    replica, index = divmod(host, hosted.axis.size)
+    if isinstance(hosted.scheme.device, tuple):
+        device = sites.list_stage_devices(hosted, index)[replica]
+        machine = look_up_machine(device, stage.plan.precision)
+    team = [host - index + x for x in range(hosted.axis.size) if x != index]
+    to = {"activations": [host + 1], "gradients": [host - 1]}
 
     def time_pass(name: str, arrays: Any) -> float:
         if name not in stage.programs:
@@ -163,9 +175,9 @@ def _time_stage(
 
     update = estimate_step_time(stage.plan_program("update"), machine, "actors")
     transfers: dict[str, Any] = {
-        name: _time_transfer(link, size, size)
-        for name, size in _count_messages(hosted, stage).items()
-        if size
+        name: _time_transfer(hosted, hosted.axis, ([host], to.get(name, team)), n, n)
+        for name, n in _count_messages(hosted, stage).items()
+        if n
     }
     return StageTimes(
         time_pass("forward", stage.activations),
@@ -206,12 +218,14 @@ def _add_round(
     times: StageTimes,
     machine: Machine,
     rate: float,
+    index: int,
 ) -> StageTimes:
     """Returns a stage's times in a step with a round, as a share `rate` of them are."""
-    link, plan = _find_link(hosted, hosted.axes[0]), stage.plan
-    upload, download = _count_round(hosted, stage)
+    plan = stage.plan
+    hosts = range(index, hosted.num_hosts, hosted.axis.size)
+    sizes = (size / rate for size in _count_round(hosted, stage))
     is_delayed = (is_overlapped(plan, x, machine, "actors") for x in _list_rounds(plan))
     return times._replace(
-        round=_time_transfer(link, upload / rate, download / rate),
+        round=_time_transfer(hosted, hosted.axes[0], (hosts, hosts), *sizes),
         waits_for_round=not all(is_delayed),
     )

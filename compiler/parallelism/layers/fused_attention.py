@@ -249,7 +249,7 @@ def _find_capability(kind: str) -> int:
         return int(float(device.compute_capability))
     known = (each for each in ACCELERATORS.values() if f" {each.kind} " in f"{kind} ")
     # An unknown kind is that of another host, where the trial will judge it.
-    return next((each.capability for each in known), _HOPPER)
+    return next((each.chip.major for each in known if each.chip), _HOPPER)
 
 
 def _lacks_packing(device: Any) -> bool:

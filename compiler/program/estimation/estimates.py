@@ -43,7 +43,7 @@ from diamond.compiler.step.context import make_context
 from diamond.compiler.step.privacy.private import make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch
 from diamond.dsl.vocabulary import Pipeline
-from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.dsl.vocabulary.hardware import ACCELERATORS, Device, find_accelerator
 
 
 @pause_collector()
@@ -117,10 +117,12 @@ def add_work_and_activations(
     return _add_temporaries(plan, step, is_on_cpu)
 
 
-def describe_device(accelerator: str | None) -> AbstractDevice | None:
-    """Returns the `device` to trace for, or None unless `ACCELERATORS` has the name."""
-    known = ACCELERATORS.get(accelerator or "")
-    return AbstractDevice(known.device_kind, None, known.platform) if known else None
+def describe_device(device: Device | None) -> AbstractDevice | None:
+    """Returns the `device` to trace for, or None unless it is an accelerator."""
+    if device is None or str(device) not in (*ACCELERATORS, "gpu"):
+        return None
+    known = find_accelerator(device)
+    return AbstractDevice(known.device_kind, None, known.platform)
 
 
 def _find_server_exchanges(plan: Plan) -> DueExchanges:

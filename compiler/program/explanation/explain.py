@@ -110,6 +110,9 @@ def _tabulate_mesh(plan: Plan) -> list[list[str]]:
         if role and axis.bandwidth is not None:
             latency = f"{(axis.latency or 0) * 1e3:g} ms"
             link = f"{format_si(axis.bandwidth, 'bit/s')}, {latency}"
+        if role and axis.relay:
+            up, down = (format_si(rate, "bit/s") for rate in axis.relay[:2])
+            link += f" (through a coordinator: {up} up, {down} down)"
         rows.append([axis.name, str(axis.size), role, link])
     return rows
 

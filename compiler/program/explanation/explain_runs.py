@@ -68,6 +68,8 @@ def describe_runs(scheme: Scheme, plan: Plan, machine: Machine) -> str:
     for is_spot in dict.fromkeys(run.is_spot for run in runs):
         rows += tabulate_tariff(scheme, [r for r in runs if r.is_spot == is_spot])
     title = f"time on {'this machine' if machine.name == MEASURED else machine.name}"
+    if isinstance(scheme.device, tuple):
+        title = "time at the pace of the slowest site"
     return "\n  ".join([title, *format_table(rows), *_list_assumptions(plan, machine)])
 
 

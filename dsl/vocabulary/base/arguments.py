@@ -101,7 +101,8 @@ class Field:
         if hint is None:
             return None
         spec = self.spec
-        if self.scalar_types:  # The choices are alternatives to a list, not items.
+        # Beside a list of numbers, the choices are alternatives to it, and not items.
+        if self.scalar_types and str not in list_classes(hint):
             spec = dataclasses.replace(spec, choices=())
         return dataclasses.replace(self, spec=spec, hint=hint, default=MISSING)
 

@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary.phases import Percent
 
 # Every family of terms that an argument accepts as a list needs an example here.
 LIST_EXAMPLES = {
+    "device": "`[l4, gpu(memory = 16 GiB, tflops = 97, bandwidth = 717 GB/s)]`",
     "metric": "`[f1, auroc]`",
     "augmentation": "`[flip, crop(pad = 4)]`",
     "condition": "`[within(column = age, minimum = 18)]`",

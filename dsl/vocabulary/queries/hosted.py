@@ -24,11 +24,14 @@ class HostedPipeline(NamedTuple):
         pipeline: The settings of its pipeline.
         axes: The axes whose members are hosts: that of the replicas if there is one,
             and then that of the stages.
+        saved_cut: The blocks of each stage with which the run began, as in `"9, 7"`.
+            It is None for a new run, and empty if the checkpoints do not record them.
     """
 
     scheme: Scheme
     pipeline: Pipeline
     axes: tuple[Axis, ...]
+    saved_cut: str | None = None
 
     @property
     def axis(self) -> Axis:

@@ -62,6 +62,18 @@ class StageJob(Job):
         with wrap_value_errors():
             return cut_model(self.hosted, self.session.task, self.session.step_shapes)
 
+    def recall_cut(self) -> None:
+        """Takes the cut of a launched run's newest checkpoint, and has it saved again.
+
+        A codec rounds where the model is cut, so a change of `hardware` must not move
+        the cut. The sites of a served run are told it by their coordinator instead.
+        """
+        for _, cut in self.store.checkpoints.list_metadata("cut")[-1:]:
+            if (saved := str(cut or "")) != self.hosted.saved_cut:
+                self.hosted = self.hosted._replace(saved_cut=saved)
+                vars(self).pop("parts", None)
+        self.store.meta["cut"] = ", ".join(str(len(x.blocks)) for x in self.parts)
+
     def make_program(self, devices: Sequence[jax.Device], stage: int) -> StageProgram:
         """Returns a stage's uncompiled program, or raises `InvalidSchemeError`."""
         task, shapes = self.session.task, self.session.step_shapes

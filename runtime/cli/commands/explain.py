@@ -196,7 +196,8 @@ def explain(
                 report["peak_memory"]["compiled"] = _serialize_peaks(peaks)
             if device:
                 fits = num_bytes <= count_usable_bytes(device)
-                report["device"] = {"name": device, "bytes": num_bytes, "fits": fits}
+                name = str(device)
+                report["device"] = {"name": name, "bytes": num_bytes, "fits": fits}
             print_json(report)
             return
         if stages:
@@ -207,8 +208,9 @@ def explain(
     if certificate:
         click.echo(f"\n{certificate}")
         click.echo(f"\n{describe_peaks(peaks, 'compiled, not run')}")
-    if device:
-        click.echo(targets.describe_fit(device, num_bytes, "compiled, not run"))
+    if device and machine:
+        fit = targets.describe_fits(scheme, machine, num_bytes, "compiled, not run")
+        click.echo(fit)
     if session.student:
         click.echo(f"\n{explain_session(session.student)}")
     if stages:

@@ -118,7 +118,7 @@ def run(
     `GRPC_VERBOSITY` or `TF_CPP_MIN_LOG_LEVEL` asks for silence.
 
     Progress shows examples or tokens a second, without the time of compilation,
-    evaluation and checkpoints. On an A100, H100, H200, or TPU v4 to v6e, it also shows
+    evaluation and checkpoints. On a device that `hardware` can name, it also shows
     `mfu`, the model's floating-point operations a second as a share of the device's
     advertised peak. Operations that are repeated, as under `remat`, count only once.
     `mfu` has been tested only with simulated devices.

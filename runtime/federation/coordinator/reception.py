@@ -26,6 +26,7 @@ from diamond.runtime.federation.coordinator.base_pins import pin_stage
 from diamond.runtime.federation.coordinator.group_watch import EXPECT_PACE, GroupWatch
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
+from diamond.runtime.federation.cuts import find_blocks
 from diamond.runtime.federation.expectations import check_finite
 from diamond.runtime.federation.inputs import digest_tokenizer
 from diamond.runtime.federation.masks import totals
@@ -300,7 +301,6 @@ class Reception:
         # Only among stages does a site lack a summary.
         summaries = self.record.gathered.get(protocol.SUMMARY, [])
         description = summaries[0] if None in summaries else None
-        offer = protocol.Offer(
-            *about, digest, *more, description=description, plugins=self._plugins
-        )
+        agreed: Any = {"description": description, "cut": find_blocks(record.meta)}
+        offer = protocol.Offer(*about, digest, *more, **agreed, plugins=self._plugins)
         self.send(guest, offer)

@@ -272,6 +272,7 @@ def _open_record(
         record.scheme, record.hosts, record.result = text, serving.recorded_hosts, None
         if not record.saved:
             record.gathered, record.left_out = {}, []
+            record.meta = {}  # Without a checkpoint, a pipeline may be cut anew.
     # `left_out` lists the batches that this run has skipped because they gave a NaN or
     # an infinity. Under `non_finite = stop`, a site insists on training on every batch
     # in order, and would refuse the rounds in which later batches replace the skipped

@@ -34,6 +34,7 @@ from diamond.runtime.federation.coordinator.replica_transport import ReplicaTran
 from diamond.runtime.federation.coordinator.stage_questions import StageQuestions
 from diamond.runtime.federation.coordinator.stage_transport import StageTransport
 from diamond.runtime.federation.coordinator.transport import SiteTransport
+from diamond.runtime.federation.cuts import find_blocks
 from diamond.runtime.federation.growth import add_sites
 from diamond.runtime.federation.protocol import SUMMARY
 from diamond.runtime.federation.record import Record, read_record
@@ -276,8 +277,9 @@ class StageServing(Serving[StageStudy]):
         """Plans for the described data, and records how much of it is evaluated."""
         description, rules = record.gathered[SUMMARY][0], find_rules(record.format)
         run = RunDirectory(run_dir.resolve())
+        hosted = self.hosted._replace(saved_cut=find_blocks(record.meta))
         study = plan_stages(
-            self.hosted, root, run, description, note, is_traced=True, rules=rules
+            hosted, root, run, description, note, is_traced=True, rules=rules
         )
         record.gathered[SUMMARY][0] = study.description
         return study

@@ -41,6 +41,7 @@ from diamond.runtime.federation.stages.disclosure import (
     list_stage_disclosures,
 )
 from diamond.runtime.federation.stages.readers import list_readers, open_own_data
+from diamond.runtime.federation.stages.room import check_room
 from diamond.runtime.federation.stages.study import StageStudy, plan_stages
 from diamond.runtime.federation.study import count_bytes
 from diamond.runtime.storage.run_layout import DISCLOSURES, STAGE
@@ -64,7 +65,7 @@ def _open_study(
 
     def plan_and_agree(description: Any) -> StageStudy:
         study = plan_stages(
-            hosted,
+            hosted._replace(saved_cut=state.offer.cut),
             options.root,
             state.run,
             description,
@@ -72,6 +73,7 @@ def _open_study(
             own=own.data if own else None,
             rules=rules,
         )
+        check_room(study, site % study.num_stages, note)
         # The cut, and so the files that each site needs, follow from the data's shapes.
         # A site with data therefore describes it even while it lacks its own files.
         unread = study.list_unread(site)
@@ -84,7 +86,7 @@ def _open_study(
         note("this site needs no data; waiting for a description of it")
         return plan_and_agree(_gather_description(link, None))
     # A run that has begun keeps its description, even if a new run would get another.
-    replica, assumed = site // hosted.axis.size, state.offered_description
+    replica, assumed = site // hosted.axis.size, state.offer.description
     if not (assumed and is_described(own.description, _check(assumed), replica)):
         assumed = own.assume_alike(hosted)
     study = plan_and_agree(assumed)

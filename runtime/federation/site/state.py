@@ -80,12 +80,14 @@ class SiteState:
         file: The content of the site's `site.json`.
         meter: Counts the bytes that leave, and has the policies that limit them.
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
+        offer: The latest one that `take_offer` has accepted. Its description of a
+            pipeline's data has not been checked.
         log: The site's metrics, once `open_log` has been called.
         profiler: Traces a few steps from then on, if the user has asked for that.
     """
 
     log: MetricsLog
-    _offer: Offer  # the latest one that `take_offer` has accepted
+    offer: Offer
 
     def __init__(
         self,
@@ -133,7 +135,7 @@ class SiteState:
                 "again to see it"
             )
         dialog.read_offer(offer)
-        self._offer, self.tokenizer = offer, offer.tokenizer
+        self.offer, self.tokenizer = offer, offer.tokenizer
         file.run = offer.run
         if (file.accepted, file.num_restarts) == (dialog.digest, offer.restarts):
             return True
@@ -141,15 +143,10 @@ class SiteState:
         self.stack.close()  # This frees what was reserved of a privacy budget.
         return False
 
-    @property
-    def offered_description(self) -> Any:
-        """The unchecked description of a pipeline's data, if the run has one yet."""
-        return self._offer.description
-
     def open_base(self, scheme: Scheme) -> BaseCopy:
         """Returns the site's copy of any pretrained model, to be compared."""
         return BaseCopy(
-            scheme, self.options.root, self.run, self._offer.base, self.progress.note
+            scheme, self.options.root, self.run, self.offer.base, self.progress.note
         )
 
     def start_up(
@@ -218,12 +215,12 @@ class SiteState:
 
     def prepare_checkpoints(self, discard: Callable[[], None]) -> None:
         """Discards the checkpoints of a run that starts anew, or copies a branch's."""
-        if self._offer.restarts != self.file.num_restarts:
+        if self.offer.restarts != self.file.num_restarts:
             self.progress.note(
                 "the study starts anew, on the data that the sites have now"
             )
             discard()
-            self.file.num_restarts = self._offer.restarts
+            self.file.num_restarts = self.offer.restarts
             self.file.write(self.run.path)
         elif checkpoint := self._find_pending_branch():
             copy_checkpoint(checkpoint, self.run)

@@ -11,7 +11,8 @@ Start reading at `study.py`. Both ends derive the following from it:
    (`batches.py`). It includes how many examples are evaluated (`budget.py`).
 2. Each step and evaluation calls for certain posts (`posts.py`), and for exchanges
    among the replicas of a stage (`exchanges.py`). Both ends refuse all else.
-3. Each site agrees to what will thus leave it (`disclosure.py`).
+3. Each site checks that its stage fits (`room.py`), and agrees to what will leave it
+   (`disclosure.py`).
 
 A stage's saved arrays travel in the form of `parcels.py`.
 """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from diamond.compiler.islands.stages.balance import balance_blocks
+from diamond.compiler.islands.stages.balance import balance_blocks, weigh_work
 from diamond.compiler.islands.stages.cut import cut_model, find_holders
 from diamond.compiler.islands.stages.traffic import count_stage_bytes
 from diamond.dsl.load import load_text
@@ -60,4 +60,4 @@ def test_a_heavy_tied_head_is_shared_and_displaces_blocks(tmp_path):
     ],
 )
 def test_the_cut_spares_the_busiest_stage(even, head, every, expected):
-    assert balance_blocks(even, head, every) == expected
+    assert balance_blocks(even, weigh_work(len(even), head), every) == expected

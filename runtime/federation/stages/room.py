@@ -1,0 +1,74 @@
+"""Tells a site that its stage will not fit, before it reads any weights.
+
+The stage's state is known exactly, but the temporaries of its programs are estimated.
+So a site is refused only if the stage is clearly too large, and is otherwise warned.
+"""
+
+import contextlib
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from diamond.compiler.islands.stages.estimates import estimate_stages
+from diamond.compiler.program.peak_memory import count_state_bytes
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.actors.stages.job import StageJob
+from diamond.runtime.assembly.stages import advise_on_memory
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.model_store import SiteStore
+from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.notes import NoteFn, as_warning
+
+_CONTAINER_LIMIT = Path("/sys/fs/cgroup/memory.max")
+
+
+def check_room(study: StageStudy, stage: int, note: NoteFn) -> None:
+    """Raises `SetupError` if a stage is too large for this site's memory or disk."""
+    own = study.get_program(stage).island.program
+    check_memory(study.job, stage, own, note)
+    store = replace(study.job.store, frozen_tensors=find_frozen_tensors(own.plan))
+    try:
+        # A site with earlier files is checked once it has removed the incomplete ones.
+        if not any(store.run.checkpoints.glob("*")):
+            SiteStore(store, own, study.job.hosted.scheme).check_disk()
+    except SetupError as error:
+        ways = "a stage takes less with fewer `blocks`, or under `lora(base = nf4)`"
+        raise SetupError(f"{error}; {ways}") from None
+
+
+def find_host_memory() -> int:
+    """Returns the bytes of this host's memory, or of its container if that has less."""
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    with contextlib.suppress(OSError, ValueError):  # Without a limit, it reads `max`.
+        memory = min(memory, int(_CONTAINER_LIMIT.read_text()))
+    return memory
+
+
+def check_memory(job: StageJob, stage: int, own: Program, note: NoteFn) -> None:
+    """Compares a stage with the memory of the devices on which `own` would run it.
+
+    Raises:
+        SetupError: If the stage would not fit even with half of its temporaries.
+    """
+    devices = own.mesh.local_devices
+    limits = [(each.memory_stats() or {}).get("bytes_limit") for each in devices]
+    # A CPU's devices report no limit, and share the memory of their host.
+    limit = min(x or find_host_memory() // len(limits) for x in limits)
+    state = count_state_bytes(own.plan)
+    # Tracing takes seconds, and is needless if each byte of a batch could have a state.
+    if state * own.plan.batch_bytes < limit:
+        return
+    device = own.mesh.abstract_mesh.abstract_device if all(limits) else None
+    model = job.hosted, job.session.task, job.session.step_shapes
+    peak = estimate_stages(*model, [job.parts[stage]], device)[0].peak_bytes
+    text = (
+        f"stage {stage} needs about {format_bytes(peak)} of memory, but this site's "
+        f"{'device' if device else 'host'} offers {format_bytes(limit)}: have the "
+        f"coordinator {advise_on_memory(job.hosted.scheme)}"
+    )
+    if (state + peak) / 2 > limit:
+        raise SetupError(text)
+    if peak > limit:
+        note(as_warning(text))
