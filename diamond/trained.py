@@ -47,7 +47,7 @@ def export(
         adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
             then written in the `peft` format.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's
-            parameters, regardless of the dtype of any pretrained weights.
+            trained parameters, regardless of how frozen or pretrained ones are held.
 
     Returns:
         The training step of the exported weights.

@@ -10,6 +10,9 @@ jobs follows:
 * `export.py` writes the weights for other libraries. `export_target.py` checks what it
   may overwrite, and `export_torch.py` adds what a PyTorch model needs.
 
+`merging.py` decodes a packed base and adds the adapters to it, and `placement.py` puts
+the weights on a device.
+
 A statistical model, such as a regression, is rebuilt by `sums.py` instead, and
 `table_files.py` writes its tables as CSV.
 """

@@ -38,8 +38,8 @@ from diamond.runtime.system.notes import as_warning
 @click.option(
     "--dtype",
     type=click.Choice(["fp32", "bf16", "fp16"]),
-    help="Cast the weights to this dtype; by default, the dtype used in training, "
-    "regardless of the dtype of train.pretrained.",
+    help="Cast the weights to this dtype; by default, that of the trained parameters, "
+    "regardless of how frozen or pretrained ones are held.",
 )
 @plugins
 @options.output_format
@@ -52,6 +52,9 @@ def export(
     may also name a checkpoint, as in runs/a/checkpoints/step-00001000.
     Replicas that differ are averaged. The run's data and devices are not needed. To
     start another run from the file, set train.pretrained to its path.
+
+    Adapters are merged into the base as the run has rounded it. The weights are
+    converted one tensor at a time, so the model need not fit in memory.
 
     Exporting to the directory of an earlier export removes that export's files, and
     deletes none that you added. It never overwrites the base weights or another model.

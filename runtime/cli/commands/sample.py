@@ -61,7 +61,8 @@ def sample(
     model with a tokenizer. The prompt and its continuation are streamed to stdout. With
     --chat, only the answers are. Generation stops at the model's end token, or at the
     `separator` that divided the documents of the training text. As in `export`, RUN
-    may also name one checkpoint.
+    may also name one checkpoint. The model must fit one device, where frozen weights
+    stay as small as in training.
 
     With --chat, the built-in `transformer` caches the attention keys and values of
     earlier turns. An imported model is slower. It takes sequences of one fixed length,

@@ -85,11 +85,15 @@ class SiteStageDuties(StageDuties):
             # count as the newest, and the only one that all sites have could be lost.
             store.checkpoints.discard_after(self._saved_step)
             store.checkpoints.best_step = instruction.best_step
+            if not self._saved_step:  # It has any frozen weights, and may take minutes.
+                self._progress.note("saving the first checkpoint ...")
             store.save(state, self._get_history())
             self._saved_step = instruction.step
         if instruction.saves:
             yield Saved(instruction.step)
         if instruction.evaluates:
+            if count_held_out(self._data):
+                self._progress.note("evaluating ...")
             yield from evaluate_stage(self, state)
 
     def read_batch(self, instruction: Instruction) -> Batch:
