@@ -9,6 +9,7 @@ A device *owns* the parameter shard that it updates, but may *store* more betwee
 For example, ZeRO stage 1 stores full parameters and owns only a slice.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -214,7 +215,7 @@ def _trace_shapes(
     `batch_shard` is already split by examples, but not yet by tokens or columns.
     """
     params = trace_init(task.init)
-    tensors = _flatten_to_specs(params, task.dims)
+    tensors = list_tensors(task)
     is_stacked = bool(task.stage_blocks)
     path = task.block_use.path
     # A user's optimizer is written for the model's blocks, and knows of no padding.
@@ -327,7 +328,16 @@ def _replace_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
 
 def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
     """Returns unsharded specs of the model's parameters, in pytree leaf order."""
-    return _flatten_to_specs(trace_init(task.init), task.dims)
+    tensors = list(_flatten_to_specs(trace_init(task.init), task.dims))
+    blocks = f"{task.block_use.path}/"
+    for index, tensor in enumerate(tensors):
+        # All blocks of a stack are packed like the first.
+        first = tensor.path.replace(blocks, f"{blocks}0/", 1)
+        packing = task.packings.get(first if tensor.is_stacked else tensor.path)
+        if packing and tensor.dtype == "uint8":
+            ratio = math.prod(packing.unpack_shape(tensor.shape)) / tensor.elements
+            tensors[index] = replace(tensor, values_per_byte=ratio)
+    return tuple(tensors)
 
 
 def _flatten_to_specs(tree: Any, dims: Any = None) -> tuple[TensorSpec, ...]:

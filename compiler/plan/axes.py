@@ -108,6 +108,8 @@ class TensorSpec:
             shard. The field name is fixed by the plan's text format.
         needs_gradient: Whether the optimizer reads the gradient.
         is_updated: False if the optimizer's update is identically zero.
+        values_per_byte: How many parameters an element stands for, if the tensor is
+            the bytes of a packed kernel.
     """
 
     path: str
@@ -117,6 +119,7 @@ class TensorSpec:
     cuts: tuple[tuple[str, ...], ...] = ()
     needs_gradient: bool = True
     is_updated: bool = True
+    values_per_byte: float | None = None
 
     @property
     def is_frozen(self) -> bool:
@@ -139,6 +142,11 @@ class TensorSpec:
     def elements(self) -> int:
         """Total number of elements across all shards."""
         return math.prod(self.shape)
+
+    @property
+    def num_values(self) -> int:
+        """Like `elements`, but a packed kernel counts its values and not its bytes."""
+        return round(self.elements * (self.values_per_byte or 1))
 
 
 @dataclass(frozen=True, slots=True)

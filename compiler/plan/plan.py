@@ -56,7 +56,7 @@ class Plan:
         name: Name of the scheme (the user's declaration) that was compiled.
         steps: Total number of training steps.
         batch: Global batch size.
-        precision: `fp32`, `fp64` or `bf16`. With `bf16`, parameters stay in fp32.
+        precision: `fp32`, `fp64` or `bf16`. With `bf16`, trained values stay in fp32.
         optimizer: The declared optimizer, or None if the user passed an optax object.
         accumulate: Number of gradient accumulation microbatches per step.
         remat: Rematerialization policy, as in `Train.remat`.
@@ -216,10 +216,10 @@ class Plan:
         return sum(map(self.count_parameters, self.tensors))
 
     def count_parameters(self, tensor: TensorSpec) -> int:
-        """Returns the number of a tensor's elements, without a pipeline's padding."""
+        """Returns the number of a tensor's values, without a pipeline's padding."""
         if tensor.is_stacked and self.stage_blocks:
-            return sum(self.stage_blocks) * math.prod(tensor.shape[1:])
-        return tensor.elements
+            return sum(self.stage_blocks) * tensor.num_values // tensor.shape[0]
+        return tensor.num_values
 
     @property
     def adaptive_agreement(self) -> Agreement | None:

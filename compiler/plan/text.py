@@ -39,7 +39,7 @@ _TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "opt
 # Written only if set, as for an adaptive period, a private run or a pipeline.
 _RARE_FIELDS = (
     *("course", "example_clip", "person_rows", "skip_spikes"),
-    *("idle_shares", "stage_blocks", "balance", "relay"),
+    *("idle_shares", "stage_blocks", "balance", "values_per_byte", "relay"),
 )
 
 

@@ -55,6 +55,9 @@ class ParamGroups:
         separate = unstack_blocks(params, num_stacked, at) if num_stacked else params
         leaves = jax.tree.leaves_with_path(separate)
         self._train, self._shapes = train, {format_path(k): x for k, x in leaves}
+        for path, packing in model.packings.items():
+            packed = self._shapes[path]
+            self._shapes[path] = packed.update(shape=packing.unpack_shape(packed.shape))
         raise_findings(check_group_paths(train, list(self._shapes)))
         # Each path has a list of groups: one for a plain parameter, and one for each
         # row of a stack.

@@ -320,7 +320,7 @@ def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
     if axis.strategy is not None and not is_by_rows:
         return 0.0
     tensors = plan.tensors if is_by_rows else plan.local_tensors
-    num_elements = sum(tensor.elements for tensor in tensors)
+    num_elements = sum(tensor.num_values for tensor in tensors)
     # A ring all-reduce is a reduce-scatter and an all-gather of (N-1)/N each.
     return 2 * (axis.size - 1) / axis.size * num_elements * count_value_bytes(plan)
 

@@ -125,7 +125,7 @@ def describe_stages(job: StageJob) -> list[str]:
     sizes = {tensor.path: tensor for tensor in job.session.plan.tensors}
     lines = []
     for stage, part in enumerate(job.parts):
-        num_values = sum(sizes[path].elements for path in part.paths)
+        num_values = sum(sizes[path].num_values for path in part.paths)
         blocks = format_count(len(part.blocks), "block")
         lines.append(
             f"stage {stage} holds {blocks}, and {num_values:,} of "
