@@ -101,7 +101,7 @@ def check_tpus_unshared(num_processes: int) -> None:
         )
 
 
-def _expects_accelerator() -> bool:
+def expects_accelerator() -> bool:
     """Predicts whether JAX's default backend, once it starts, will be a GPU or TPU."""
     import jax
 
@@ -259,7 +259,7 @@ def prepare_devices(
     # Beside accelerators, one heap for all threads would make the threads that feed the
     # devices wait for each other. The choice cannot be left until the platform is
     # known, since XLA's threads get their heaps while the backend starts.
-    if on_cpu or not _expects_accelerator():
+    if on_cpu or not expects_accelerator():
         keep_memory()
     visible_ids = os.environ.get(LOCAL_DEVICES_ENV)
     if visible_ids and num_processes == 1:

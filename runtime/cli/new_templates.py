@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from importlib import resources
 from typing import NamedTuple
 
+from diamond.runtime import devices
 from diamond.runtime.cli.new_corpus import make_shards
 
 # The contents of files, by their paths within a project.
@@ -44,7 +45,11 @@ class Template(NamedTuple):
 
 def render_project(template: str, name: str) -> Files:
     """Returns the files of a project whose scheme is called `name`."""
-    scheme = string.Template(_read(f"{template}.diamond")).substitute(name=name)
+    text = _read(f"{template}.diamond")
+    # Most CPUs only emulate bf16. Asking imports JAX, which other templates are spared.
+    is_mixed = "$precision" in text and devices.expects_accelerator()
+    precision = "bf16" if is_mixed else "fp32"
+    scheme = string.Template(text).substitute(name=name, precision=precision)
     return {f"{name}.diamond": scheme.encode(), **TEMPLATES[template].make_files()}
 
 

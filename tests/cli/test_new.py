@@ -297,3 +297,10 @@ def test_the_templates_are_package_data():
 def test_the_stages_get_hosts_of_their_own(call):
     _, _, train, _ = next_commands(call("new", "p", "--template", "stages")[1])
     assert shlex.join(train) == "diamondc launch p.diamond --engine actors --hosts 4"
+
+
+@pytest.mark.parametrize(("has_gpu", "precision"), [(False, "fp32"), (True, "bf16")])
+def test_a_chat_project_suits_the_machine(call, monkeypatch, has_gpu, precision):
+    monkeypatch.setattr("diamond.runtime.devices.expects_accelerator", lambda: has_gpu)
+    call("new", "p", "--template", "chat")
+    assert f"precision  = {precision}" in Path("p/p.diamond").read_text()
