@@ -87,6 +87,10 @@ class SiteStore:
         self._store.allow_non_finite_of(state)
         return state
 
+    def unload(self) -> None:
+        """Frees the frozen weights, since JAX's caches may keep the program alive."""
+        self._hold_base(None)
+
     def _hold_base(self, state: State | None) -> None:
         self._program.executables.hold_base(state)
         self.checkpoints.hold_frozen(self._program.executables.base)
@@ -170,7 +174,7 @@ class SiteStore:
         place = ProgramPlace(self._program) if skips_exchanges else self._place
         start = recall_start(self._store, step or None)
         if step and not self.checkpoints.holds_frozen_of(step):
-            self._hold_base(None)  # The step has other frozen weights, which need room.
+            self.unload()  # The step has other frozen weights, which need room.
         state: State = restore(start, self.checkpoints, place)
         return state
 

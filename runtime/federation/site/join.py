@@ -303,6 +303,7 @@ class ReplicaSite:
             study, site, self._models, state.progress, batches, keep
         )
         state.stack.callback(self._duties.close)
+        state.stack.callback(self._models.unload)
 
         def warm_up(take_state: Callable[[], object]) -> None:
             take_state()  # An island makes its own, and two states may not fit.

@@ -160,6 +160,7 @@ class StageSite:
                 "it is asked once the scheme changes, as with another `checkpoint`"
             )
         self._progress.note(describe_stages(self.study.job)[self._stage])
+        state.stack.callback(self._store.unload)
         warm_up = partial(warm_up_stage, study.job, self._program)
         state.start_up(self._own, self._store.load, warm_up, is_stage=True)
 

@@ -38,6 +38,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import (
@@ -306,10 +307,13 @@ def _replace_initial_values(
     def load_weights(initial: Params) -> Params:
         """Replaces the placeholders with the stored tensors, keeping shardings."""
         flat = flatten_mapping(initial)
-        for path, tensor in stored.items():
-            if path in flat:  # parameters and batch statistics are loaded separately
-                flat[path] = _load_sharded(tensor, like=flat[path])
-                release_pages(tensor)
+        # A call may be for one stage, or only for batch statistics.
+        sizes = {x: flat[x].size * flat[x].dtype.itemsize for x in stored if x in flat}
+        gauge = Gauge("loading weights", sum(sizes.values()), note, is_link=False)
+        for path, num_bytes in sizes.items():
+            flat[path] = _load_sharded(stored[path], like=flat[path])
+            release_pages(stored[path])
+            gauge.add(num_bytes)
         return unflatten_mapping(flat)
 
     return task._replace(init=init, load_weights=load_weights)

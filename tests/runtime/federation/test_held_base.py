@@ -6,12 +6,14 @@ import threading
 from collections import Counter, defaultdict
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import frozen, leaves
+from diamond.runtime.console import gauge
 from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.parcel_protocol import OfferParcel
@@ -63,6 +65,15 @@ def test_all_states_of_a_site_have_the_same_frozen_arrays(tmp_path):
     assert_equal(site.restore(4), other)
 
 
+def test_a_long_load_tells_how_far_it_is(tmp_path, monkeypatch):
+    monkeypatch.setattr(gauge, "FIRST_NOTE_SECONDS", -1.0)
+    scheme, notes = load_text(write_chat_project(tmp_path))[0], []
+    task = open_session(scheme, tmp_path, engine=None, note=notes.append).task
+    own = {key: task.abstract_params()[key] for key in ("embed", "head")}
+    task.load_weights(jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), own))
+    assert notes[-1].startswith("loading weights: 640 B of 1.25 KiB")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "layout",
@@ -79,6 +90,7 @@ def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch)
         monkeypatch.setattr(owner, name, call)
 
     text = write_chat_project(tmp_path, "mesh { site = 2 }\n" + layout)
+    text = text.replace("rank = 1", "rank = 1, base = nf4")
     text = text.replace("train {", "train { checkpoint = 2;")
     study = Consortium(tmp_path, re.sub(r"steps *= 2", "steps = 5", text), monkeypatch)
     for site in ("site0", "site1"):
@@ -90,8 +102,12 @@ def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch)
     count(start, "_load_sharded", lambda tensor, *_: vocabulary in tensor.shape)
     count(frozen, "load", lambda _, targets: bool(targets))
     count(BaseCopy, "check_weights")
+    stores, load = [], SiteStore.load
+    monkeypatch.setattr(SiteStore, "load", lambda x: stores.append(x) or load(x))
     study.sites[1].at[3] = kill
     study.train()
+    # JAX's caches outlive a study, and must not keep its weights beside the next one's.
+    assert [x._program.executables.base for x in stores] == [None] * 3
     del calls[threading.current_thread()]
     once = 1 if "pipeline" in layout else 2
     # The killed site takes the weights from its checkpoint, where they are quantized.
