@@ -332,7 +332,7 @@ class Executables:
     def place_locally(self, params: Params) -> Params:
         """Returns the result of `consolidate` in the form for `measure_locally`."""
 
-        def place(x: jax.Array) -> jax.Array:
+        def place(x: jax.Array) -> Any:
             if x.is_fully_replicated:
                 return x.addressable_data(0)  # This is no copy.
             return jax.device_put(
