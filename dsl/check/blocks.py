@@ -230,9 +230,11 @@ def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
         arguments = [tree.Setting(tree.Name(f.name, x.span), x) for f, x in pairs]
         owner = Owner(f"link {axis}", path, statement.axis.span, is_block=False)
         values = read_arguments([*arguments, *named], LINK_FIELDS, owner, ctx)
-        if INVALID not in values.values():
-            name = read_name(statement.axis, "an axis", ("hardware",), ctx)
-            links.append(Link(name, **values))
+        if values["bandwidth"] is INVALID:
+            # Keep the link declared, so that its absence is not reported as well.
+            values["bandwidth"] = 1
+        name = read_name(statement.axis, "an axis", ("hardware",), ctx)
+        links.append(Link(name, **values))
     return tuple(links)
 
 

@@ -129,13 +129,13 @@ class _Formatter:
                 return self.format_value(f"{key} = ", value, "", INDENT)
             case tree.LinkSetting(values=values):
                 lines = [f"{key} ="]
-                for value in values:
-                    comma = "" if value is values[-1] else ","
+                for item in values:
+                    comma = "" if item is values[-1] else ","
                     # Each value continues the last line of the previous one.
                     prefix = f"{lines.pop()} "
-                    if isinstance(value, tree.Setting):
-                        prefix += f"{value.name.text} = "
-                        value = value.value
+                    if isinstance(item, tree.Setting):
+                        prefix += f"{item.name.text} = "
+                    value = item.value if isinstance(item, tree.Setting) else item
                     lines += self.format_value(prefix, value, comma, INDENT)
                 return lines
             case tree.StrategySetting(strategy, axis):

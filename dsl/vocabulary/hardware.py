@@ -10,7 +10,7 @@ In Python, times are in seconds.
 """
 
 import re
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
@@ -176,7 +176,7 @@ def find_accelerator(device: Device) -> Accelerator:
 
 def pick_device(setting: Device | tuple[Device, ...] | None) -> Device | None:
     """Returns the accelerator of a `device` setting that has the least memory."""
-    named: list[Device] = [x for x in as_tuple(setting or ()) if x != MEASURED]
+    named: list[Any] = [x for x in as_tuple(setting or ()) if x != MEASURED]
     return min(named, key=lambda each: find_accelerator(each).gib, default=None)
 
 

@@ -46,9 +46,13 @@ def balance_blocks(even: Sequence[int], load: LoadFn, every: int) -> tuple[int, 
         # The last stage gives up a segment, to the stage that bears it best.
         loads = [load(stage, count + every) for stage, count in enumerate(others)]
         others[loads.index(min(loads))] += every
-    # Among equals, the one nearest to the even cut spreads the memory best.
-    cuts.sort(key=lambda cut: abs(cut[-1] - even[-1]))
-    return min(cuts, key=lambda cut: max(map(load, range(len(cut)), cut)))
+
+    def rank(cut: Sequence[int]) -> Any:
+        excess, seconds = zip(*map(load, range(len(cut)), cut), strict=True)
+        # Among equals, the one nearest to the even cut spreads the memory best.
+        return sorted(excess, reverse=True), max(seconds), abs(cut[-1] - even[-1])
+
+    return min(cuts, key=rank)
 
 
 def weigh_work(num_stages: int, head: float) -> LoadFn:

@@ -119,10 +119,8 @@ def add_work_and_activations(
 
 def describe_device(device: Device | None) -> AbstractDevice | None:
     """Returns the `device` to trace for, or None unless it is an accelerator."""
-    if device is None or str(device) not in (*ACCELERATORS, "gpu"):
-        return None
-    known = find_accelerator(device)
-    return AbstractDevice(known.device_kind, None, known.platform)
+    known = str(device) in (*ACCELERATORS, "gpu") and find_accelerator(str(device))
+    return AbstractDevice(known.device_kind, None, known.platform) if known else None
 
 
 def _find_server_exchanges(plan: Plan) -> DueExchanges:

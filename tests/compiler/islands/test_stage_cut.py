@@ -2,8 +2,9 @@
 
 import pytest
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.islands.stages.balance import balance_blocks, weigh_work
-from diamond.compiler.islands.stages.cut import cut_model, find_holders
+from diamond.compiler.islands.stages.cut import StageFunction, cut_model, find_holders
 from diamond.compiler.islands.stages.traffic import count_stage_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
@@ -61,3 +62,34 @@ def test_a_heavy_tied_head_is_shared_and_displaces_blocks(tmp_path):
 )
 def test_the_cut_spares_the_busiest_stage(even, head, every, expected):
     assert balance_blocks(even, weigh_work(len(even), head), every) == expected
+
+
+def count_blocks(folder, *devices, train=""):
+    """Returns the cut of 13 blocks for GPUs with these bytes and relative speeds."""
+    gpus = (
+        f"gpu(memory = {size} B, tflops = {speed}, bandwidth = {speed} GB/s)"
+        for size, speed in devices
+    )
+    more = f"hardware {{ device = [{', '.join(gpus)}] }}"
+    _, parts = cut(folder, layers=13, mesh="stage = 3", train=train, more=more)
+    return [len(part.blocks) for part in parts]
+
+
+def test_a_fast_device_gets_more_blocks_as_far_as_they_fit(tmp_path):
+    slow, train = (1e9, 1), "remat = block"
+    assert count_blocks(tmp_path, slow, (1e9, 4.5), slow, train=train) == [2, 9, 2]
+    assert count_blocks(tmp_path, slow, (1e3, 4.5), slow, train=train) == [6, 1, 6]
+
+
+def test_a_machine_with_a_gpu_counts_the_work_as_one_without(tmp_path, monkeypatch):
+    seen = []
+
+    def apply_block(*arguments):
+        seen.append(is_traced_for_cpu())
+        raise KeyError
+
+    monkeypatch.setattr("jax.default_backend", lambda: "gpu")
+    monkeypatch.setattr(StageFunction, "apply_block", apply_block)
+    with pytest.raises(KeyError):
+        cut(tmp_path)
+    assert seen == [True]

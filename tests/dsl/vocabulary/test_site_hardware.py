@@ -58,6 +58,7 @@ def test_each_part_of_a_link_can_be_set(override, expected):
         ("link site = 1 Gbit/s, down = []", "D028", "[]"),
         ("link site = 1 Gbit/s, [1 ms, 2 MB, 3 ms]", "D027", "2 MB"),
         ("link site = 1 Gbit/s, down = 30 ms", "D027", "30 ms"),
+        ("link site = 5 ms; link coordinator = 1 Gbit/s", "D027", "5 ms"),
         ("link site = 1 Gbit/s, dwn = 2 Gbit/s", "D021", "dwn"),
         ("link site = 1 Gbit/s, 1 ms, 2 Gbit/s", "D039", "2 Gbit/s"),
         (f"link site = 1 Gbit/s; link coordinator = {RATES}", "D028", RATES),
