@@ -96,8 +96,9 @@ class ZeroGather:
             return self._gather(group, layers, full)
 
         is_trained = [tensor.needs_gradient for tensor in self.tensors]
-        # Frozen layers wait too. XLA's CPU backend may run a gather that does not depend
-        # on the loop beside the loop's own, confuse the two, and abort the process.
+        # Frozen layers wait too. XLA's CPU backend may run a gather that does not
+        # depend on the loop beside the loop's own, confuse the two, and abort the
+        # process.
         late = {name: others.pop(name) for name in self.late if name in others}
 
         def finish(x: Tree) -> tuple[Tree, Tree]:

@@ -12,7 +12,8 @@ the current summary. Settings are compared as text, e.g. `"site = 4, chip = 2"`.
     sharding (`layout.py`), versions        Yes, noting that rounding may differ.
     size of the outermost replica axis      With `may_resize` (see `resize.py`).
     any other setting, or the data          With `may_change`, if the arrays match.
-    engine, a population's `vary`           No.
+    engine, a population's `vary`,          No.
+      the format of a packed base
 """
 
 import contextlib
@@ -58,6 +59,8 @@ CHECKSUMS = "checksums"
 # This key is not stored. Whoever compares a checkpoint that has batch statistics adds
 # it to that checkpoint's metadata, since the settings of a user's model do not tell.
 HAS_STATISTICS = "has_statistics"
+# Under this key, the metadata has `Task.packings`, if there are any.
+PACKINGS = "packings"
 
 # A JSON description of a run. It is stored in checkpoints, so its keys cannot change.
 Meta = dict[str, Any]
@@ -291,6 +294,7 @@ def check_identity(
     shown = ({k: x[k] for k in changed if k in x} for x in (before | old, after | new))
     differences = describe_differences(*shown)
     if not changed or (may_change and not {"engine", "vary"} & {*changed}):
+        _check_packings(saved.get(PACKINGS, {}), current.get(PACKINGS, {}))
         return [line.strip() for line in differences]
 
     # List the settings that prevent resuming, and the remedies that apply.
@@ -319,6 +323,19 @@ def check_identity(
         remedies.append("accept the new replica count with --resize")
     advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
     raise SetupError("\n".join([title, *differences, advice]))
+
+
+def _check_packings(saved: Meta, current: Meta) -> None:
+    """Refuses to read a kernel's codes in another format, which may have their size."""
+    for path in sorted(saved.keys() & current.keys()):
+        (old, _, block, _), (new, _, new_block, _) = saved[path], current[path]
+        if (old, block) != (new, new_block):
+            kept = "`base` of `lora`" if old != new else "the size of `tensor`"
+            raise SetupError(
+                f"the checkpoint holds `{path}` in {old} in blocks of {block}, and "
+                f"this scheme in {new} in blocks of {new_block}: keep {kept}, or "
+                "`export` the model and begin a new run from it"
+            )
 
 
 def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> None:

@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints.identity import read_saved_scheme
+from diamond.runtime.checkpoints.identity import PACKINGS, read_saved_scheme
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.devices import resume_precision
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
@@ -66,7 +66,6 @@ from diamond.runtime.tasks.user_code.user_parts import UserParts
 from diamond.runtime.training.evaluation.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
 from diamond.runtime.training.saving.saved_weights import (
-    PACKINGS,
     find_narrow,
     open_weights,
 )

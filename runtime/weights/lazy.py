@@ -78,6 +78,8 @@ def release_pages(tensor: LazyTensor) -> None:
             release_pages(part)
     for array in getattr(tensor, "stored", ()):  # A quantized tensor has several.
         release_pages(array)
+    if hasattr(tensor, "release"):  # It has computed its values.
+        tensor.release()
     owner: object = tensor
     while isinstance(owner, np.ndarray):
         owner = owner.base

@@ -33,16 +33,26 @@ def pack_lazily(tensor: LazyTensor, packing: Packing) -> LazyTensor:
 
 
 class _PackedTensor:
-    """One stored tensor, which is packed whole each time that a region is read."""
+    """One stored tensor, which is packed whole when a region is first read.
+
+    The result serves the other devices' shards too, until `release_pages` drops it.
+    """
 
     def __init__(self, tensor: Any, packing: Packing) -> None:
         self._tensor, self._packing = tensor, packing
         self.shape = packing.pack_shape(tuple(tensor.shape))
+        self._rows: NDArray[np.uint8] | None = None
+
+    def release(self) -> None:
+        """Frees the packed values."""
+        self._rows = None
 
     def __getitem__(self, index: Any) -> Any:
         packing = self._packing
         if packing.format in FORMATS:
-            region = packing.from_rows(self._pack_rows(), self.shape)[index]
+            rows = self._rows
+            rows = self._rows = self._pack_rows() if rows is None else rows
+            region = packing.from_rows(rows, self.shape)[index]
         else:
             region = packing.pack(np.asarray(self._tensor[index]))
         release_pages(self._tensor)

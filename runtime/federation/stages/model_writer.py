@@ -18,6 +18,7 @@ import numpy as np
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.checkpoints.frozen import to_stored_name
+from diamond.runtime.checkpoints.identity import PACKINGS
 from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import SetupError
@@ -27,7 +28,6 @@ from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
 from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import PIN_FILE
-from diamond.runtime.training.saving.saved_weights import PACKINGS
 from diamond.runtime.weights.deferred import Deferred, show_progress
 
 PART_BYTES = 64 * 2**20  # About this much of the frozen parameters is made at once.

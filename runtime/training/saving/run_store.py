@@ -26,6 +26,7 @@ from diamond.compiler.plan import TensorSpec
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.checkpoints import CheckpointStore, identity, manifest, stacks
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
+from diamond.runtime.checkpoints.identity import PACKINGS
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure, PeerLostError
 from diamond.runtime.processes.finite_check import FiniteCheck
@@ -35,7 +36,6 @@ from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.background import run_in_background
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.saving.saved_weights import PACKINGS
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # Importing `Session` at run time would load the code of all models, which the training

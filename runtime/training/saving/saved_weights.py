@@ -17,16 +17,13 @@ from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.dsl.vocabulary.parallelism import Ensemble, Population
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints.identity import read_saved_scheme
+from diamond.runtime.checkpoints.identity import PACKINGS, read_saved_scheme
 from diamond.runtime.checkpoints.io_errors import wrap_io_errors
 from diamond.runtime.checkpoints.regions import RegionReader
 from diamond.runtime.failures import SetupError
 from diamond.runtime.training.lineage import read_best_member
 from diamond.runtime.weights.deferred import Deferred, Index, Weights
 from diamond.runtime.weights.safetensors import Tensors
-
-# Under this key, a checkpoint's metadata has `Task.packings`, if there are any.
-PACKINGS = "packings"
 
 
 def read_weights(

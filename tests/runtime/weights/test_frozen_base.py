@@ -9,6 +9,8 @@ import pytest
 import diamond
 from diamond.compiler.islands.wire_format import WireFormat
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.checkpoints.identity import check_identity
+from diamond.runtime.failures import SetupError
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers import islands
 from tests.helpers.deep_graphs import make_model, write_deep_model
@@ -62,6 +64,7 @@ LAYOUTS = {
     "experts under tensor": (MIXTURE, over("tensor"), ""),
     "experts in slots": (MIXTURE, over("expert(capacity = 4)"), ""),
     "imported": (IMPORTED, ZERO, ""),
+    "imported in a loop": (IMPORTED, ZERO, ""),
     "imported in stages": (IMPORTED, PIPELINE, ""),
     "own": (DIGITS, ZERO, ""),
     "own in stages": (DIGITS, PIPELINE, ""),
@@ -103,7 +106,9 @@ def train(program, state):
 def test_a_packed_base_trains_like_a_rounded_one(load, tmp_path, name, precision):
     text, layout, more = LAYOUTS[name]
     model = Own if name.startswith("own") else None
-    write_deep_model(tmp_path / "deep", make_model())
+    write_deep_model(
+        tmp_path / "deep", make_model(["tanh"] * (16 if "loop" in name else 4))
+    )
     plain = f"precision = {precision}; {SGD}; adapt = lora(rank = 2)"
     base = read_base(*start(load(text, plain), model))
     write_base(tmp_path / "base.safetensors", base)
@@ -240,3 +245,15 @@ def test_a_push_is_coded_in_the_type_of_the_trained_parameters(load):
     scheme = load(MLP + agree(ACTORS["server"]), "precision = bf16; adapt = lora")
     wire = WireFormat(scheme, diamond.compile(scheme).plan)
     assert wire.init_residual().dtype == np.float32
+
+
+@pytest.mark.parametrize(
+    ("packing", "message"),
+    [(["fp8", -2, 64, 1], "keep `base`"), (["int8", -2, 32, 1], "size of `tensor`")],
+)
+def test_codes_are_never_read_in_another_format(packing, message):
+    saved = {"fields": {}, "packings": {"up/kernel": ["int8", -2, 64, 1]}}
+    current = {"fields": {}, "packings": {"up/kernel": packing}}
+    assert check_identity(saved, saved) == []
+    with pytest.raises(SetupError, match=f"`up/kernel`.*{message}"):
+        check_identity(saved, current, may_change=True)

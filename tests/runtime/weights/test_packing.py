@@ -1,5 +1,7 @@
 """The formats of frozen kernels, against their definitions."""
 
+from unittest import mock
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,7 +14,7 @@ from diamond.compiler.parallelism.layers.packing import (
     apply_kernel,
 )
 from diamond.runtime.weights import quantize
-from diamond.runtime.weights.lazy import LazyStack
+from diamond.runtime.weights.lazy import LazyStack, release_pages
 
 
 def round_slowly(name, rows):
@@ -60,3 +62,14 @@ def test_a_product_keeps_only_the_codes_for_its_gradient():
     np.testing.assert_array_equal(y, packing.unpack(data))
     assert sum(saved.nbytes for saved in jax.tree.leaves(pull_back)) == data.nbytes
     np.testing.assert_array_equal(pull_back(jnp.eye(64, 5))[0][:5], y.T)
+
+
+def test_all_shards_come_from_one_pass_that_is_then_released():
+    stack = LazyStack([np.ones((64, 4))] * 2, dim=1)
+    packed = quantize.pack_lazily(stack, Packing("nf4", -3, 64))
+    with mock.patch.object(quantize, "quantize", wraps=quantize.quantize) as spy:
+        shards = [packed[:, :, i : i + 1] for i in range(4)]
+        assert spy.call_count == 2
+        release_pages(packed)
+        np.testing.assert_array_equal(packed[()], np.concatenate(shards, 2))
+        assert spy.call_count == 4
