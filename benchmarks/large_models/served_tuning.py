@@ -40,9 +40,10 @@ parallelism { pipeline(microbatches = 1) over site }
 """
 
 
-def tune(folder: Path, logs: Path, phases: Phases, half: int) -> None:
-    """Trains the model in `folder / "base"` for twice `half` steps, and uses it."""
-    (folder / "tuning.diamond").write_text(SCHEME % (2 * half, half))
+def tune(folder: Path, logs: Path, phases: Phases, steps: int) -> None:
+    """Trains the model in `folder / "base"` for some `steps`, and uses it."""
+    half = -(-steps // 2)
+    (folder / "tuning.diamond").write_text(SCHEME % (steps, half))
     (folder / "text.txt").write_text("w1 w2 w3 w4 w5 w6 w7 " * 300)
 
     def start(name: str, *words: str) -> None:
@@ -73,8 +74,8 @@ def tune(folder: Path, logs: Path, phases: Phases, half: int) -> None:
     phases.commands[SITES[-1]].kill()
     join(SITES[-1])
     measure("restart of site 2", "begun", half)
-    measure(f"steps {half + 1} to {2 * half}", "met", 2 * half)
-    measure("checkpoint and evaluation", "measured", 2 * half)
+    measure(f"on to step {steps}", "met", steps)
+    measure("checkpoint and evaluation", "measured", steps)
     phases.measure("final model")
     if not has_logged("begun", half):
         sys.exit("the run has not returned to its checkpoint")
@@ -132,8 +133,8 @@ def main() -> None:
     folder.mkdir()
     (folder / "base").symlink_to(base)
     with contextlib.closing(Phases()) as phases:
-        # The tiny model would finish two more steps before its site is killed.
-        tune(folder, logs, phases, half=50 if arguments.size == "tiny" else 2)
+        # The tiny model would finish a few steps before its site is killed.
+        tune(folder, logs, phases, steps=100 if arguments.size == "tiny" else 3)
     for event in iter_events(folder / "run", ["met", "measured"]):
         print(f"step {event['step']}: {event.get('losses') or event['metrics']}")
     print("sampled:", (logs / "sample.log").read_text().splitlines()[-1])

@@ -244,7 +244,8 @@ class Program:
         """Returns the model's parameters, averaged over the replicas.
 
         If `train.average` is set, returns the running average over steps instead of the
-        latest values.
+        latest values. Frozen parameters that the state has in bf16 are widened to fp32,
+        but the kernels that `lora(base = ...)` quantizes stay packed into bytes.
 
         Returns:
             A nested dict that `nnx.update` accepts, including batch statistics and
@@ -264,7 +265,17 @@ class Program:
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:
-        return move_tree(self.executables.consolidate(self._place(state)), DEVICE)
+        """Returns the model for a user, whose parameters have one floating type."""
+        rounded = {
+            x.path for x in self.plan.tensors if x.is_frozen and x.dtype == "bfloat16"
+        }
+
+        def widen(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
+            path = jax.tree_util.keystr(keys, simple=True, separator="/")
+            return x.astype(np.float32) if path in rounded else x
+
+        params = move_tree(self.executables.consolidate(self._place(state)), DEVICE)
+        return jax.tree.map_with_path(widen, params)
 
     @_in_own_precision
     def local_params(self, state: State, *, equal_axis: str | None = None) -> Params:
