@@ -102,13 +102,16 @@ def with_clipping(
         if not (needs_norm or notes.measures_norm):
             return optimizer.update(gradients, state, params)
         leaves, treedef = jax.tree.flatten(gradients)
+        summed = leaves
         if needs_gradient is not None:
-            pairs = zip(leaves, needs_gradient, strict=True)
+            pairs = list(zip(leaves, needs_gradient, strict=True))
             leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
+            # In the norm, one zero stands for all those of a frozen leaf.
+            summed = [x if is_read else jnp.zeros((), x.dtype) for x, is_read in pairs]
         counts = [_count_shards(index, sharding_axes) for index in range(len(leaves))]
         if not needs_norm and is_traced_for_one_cpu():
-            leaves, counts = _join_small_leaves(leaves, counts, needs_gradient)
-        squares = [jnp.sum(square(leaf)) for leaf in leaves]
+            summed, counts = _join_small_leaves(leaves, counts, needs_gradient)
+        squares = [jnp.sum(square(leaf)) for leaf in summed]
         if notes.whole_norm is not None:
             norm = notes.whole_norm
         elif needs_norm:

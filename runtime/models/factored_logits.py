@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.custom_derivatives import custom_vjp
+from jax.custom_derivatives import SymbolicZero, custom_vjp
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.online_softmax import einsum
@@ -182,10 +182,20 @@ def _forward(
     return sums, (x, kernel, targets, sums.lse)
 
 
+def _begin_gradient(size: int, subscripts: str, *operands: Any) -> Any:
+    """Like `_forward`, and tells `_backward` whether the kernel is frozen."""
+    sums, residuals = _forward(size, subscripts, *(each.value for each in operands))
+    # Residuals are traced, so only their structure can carry a static fact.
+    return sums, (*residuals, () if operands[1].perturbed else None)
+
+
 def _backward(
-    size: int, subscripts: str, residuals: tuple[jax.Array, ...], d_sums: LogitSums
-) -> tuple[jax.Array, jax.Array, None]:
-    x, kernel, targets, lse = residuals
+    size: int, subscripts: str, residuals: tuple[Any, ...], d_sums: LogitSums
+) -> tuple[jax.Array, jax.Array | None, None]:
+    x, kernel, targets, lse, trained = residuals
+    d_sums = LogitSums(
+        *(jnp.zeros_like(lse) if isinstance(d, SymbolicZero) else d for d in d_sums)
+    )
     zero, d_sums = make_zero_after(d_sums)
 
     def add_block(grads: tuple[jax.Array, jax.Array], index: jax.Array) -> Any:
@@ -207,12 +217,14 @@ def _backward(
     zeros = jnp.zeros_like(x), jnp.full(kernel.shape, zero, lse.dtype)
     indices = jnp.arange(targets.shape[1] // size)
     (dx, d_kernel), _ = jax.lax.scan(add_block, zeros, indices)
+    # A frozen kernel's gradient is dead code, unless it passes through the barrier.
+    rounded = None if trained is None else d_kernel.astype(kernel.dtype)
     # XLA would otherwise keep the wide sum until the whole backward pass has ended.
-    dx, d_kernel = jax.lax.optimization_barrier((dx, d_kernel.astype(kernel.dtype)))
-    return dx, d_kernel, None
+    dx, rounded = jax.lax.optimization_barrier((dx, rounded))
+    return dx, rounded, None
 
 
-_reduce_blocks.defvjp(_forward, _backward)
+_reduce_blocks.defvjp(_begin_gradient, _backward, symbolic_zeros=True)
 
 
 def _mark_targets(logits: jax.Array, classes: jax.Array) -> jax.Array:

@@ -55,9 +55,11 @@ def make_reduce(
         local, leaves = exchange_gradients(
             local._replace(mixers=mixers), jax.tree.leaves(gradients), model, active
         )
-        squares = [jnp.sum(leaf * leaf) for leaf in leaves]
+        # The zeros of a frozen parameter would be as many as its values.
+        read = context.frozen.drop_gradients(leaves)
+        squares = [jnp.float32(0) if x is None else jnp.sum(x * x) for x in read]
         norm = compute_global_norm(squares, find_param_sharding_axes(plan))
-        results = context.frozen.drop_gradients(leaves), norm * norm
+        results = read, norm * norm
         arrays = context.add_replica_dims(local)
         return arrays.rules, arrays.mixers, *add_dims(results, num_axes)
 

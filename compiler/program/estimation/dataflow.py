@@ -134,7 +134,7 @@ def _flatten_jaxpr(
             reshaped_vars.update(
                 [var for var, x in results.items() if is_var(x) and x in reshaped_vars]
             )
-        elif name in ALIASING:
+        elif name in ALIASING or name == "rejoin":  # That returns its first operand.
             env.update(zip(eqn.outvars, inputs, strict=False))
             if name in _RESHAPES:
                 reshaped_vars.update(eqn.outvars)

@@ -191,6 +191,10 @@ def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     if op.name not in FUSIBLE:
         return False
     readers = [ops[index] for index in array.readers]
+    # The rows of a constant stack are constants, so a loop over them needs no stack.
+    is_constant = op.name == "broadcast_in_dim" and not op.shapes[0].shape
+    if is_constant and all(_scans_rows(reader, array) for reader in readers):
+        return True
     for reader in readers:
         # A matrix product absorbs a transpose into its dimension numbers.
         absorbs_transpose = op.name == "transpose" and reader.name == "dot_general"
@@ -207,6 +211,13 @@ def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     reader_inputs = [operand for reader in readers for operand in reader.inputs]
     has_late_reader = any(x.stored_ancestors & op_bit for x in reader_inputs)
     return not (has_late_reader and _has_large_operands(op, array))
+
+
+def _scans_rows(op: OpNode, array: ArrayNode) -> bool:
+    """Whether `op` is a loop that reads one row of `array` in each iteration."""
+    if op.name != "scan":
+        return False
+    return array not in op.operands[: sum(count_scan_operands(op.params))]
 
 
 def _mark_run_times(ops: list[OpNode]) -> None:

@@ -2,11 +2,22 @@
 
 from pathlib import Path
 
+import jax
+import jax.numpy as jnp
+import numpy as np
 import pytest
 
+from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.passes.count_memory import count_bytes
+from diamond.compiler.plan import TEMPORARIES
+from diamond.compiler.program.estimation.count_work import count_work
+from diamond.compiler.program.estimation.estimates import (
+    add_activation_memory,
+    describe_device,
+)
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.models.factored_logits import FactoredLogits
 
 PIPELINE = "mesh { stage = 2 }; parallelism { pipeline over stage }"
 
@@ -34,3 +45,36 @@ def test_memory_counts_bytes_and_parameters_count_values(base):
 def test_stacked_blocks_count_their_values_without_the_padding():
     plan = open_tuning("bf16", ", base = nf4", PIPELINE).plan
     assert plan.num_parameters == open_tuning("fp32").plan.num_parameters
+
+
+def test_a_frozen_head_gets_no_gradient():
+    def count_products(argnums):
+        def loss(x, kernel):
+            targets = jnp.zeros((1, 4), int)
+            return FactoredLogits(x, kernel, 1).reduce(targets).lse.sum()
+
+        arguments = np.ones((1, 4, 3), np.float32), np.ones((3, 5), np.float32)
+        jaxpr = jax.make_jaxpr(jax.grad(loss, argnums))(*arguments).jaxpr
+        live, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+        return count_work(live).product_flops
+
+    assert count_products(0) / count_products((0, 1)) == 3 / 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layers", [2, 16])
+def test_the_estimate_has_no_copy_of_frozen_weights(layers):
+    text = f"""
+    model transformer {{
+      layers = {layers}; width = 256; context = 2; vocabulary = 9999
+    }}
+    data text {{ batch = 1 }}
+    train {{ precision = bf16; adapt = lora(rank = 1); remat = block; clip = 1.0 }}
+    """
+    session = open_session(load_text(text)[0], Path())
+    arguments = session.plan, session.task, session.step_shapes
+    device = describe_device("rtx4090")
+    plan = add_activation_memory(*arguments, is_on_cpu=False, device=device)
+    sizes = {item.name: item.bytes for item in plan.memory}
+    # The embedding alone has more bytes, and so have three of the blocks.
+    assert sizes[TEMPORARIES] < 2 * 256 * 9999
