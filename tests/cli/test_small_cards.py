@@ -1,0 +1,38 @@
+"""LoRA on a base in four bits compiles to the memory that `explain` estimates."""
+
+import json
+import sys
+
+import pytest
+
+from tests.helpers import compilers
+
+pytestmark = pytest.mark.slow
+
+
+def compile_cards(*arguments):
+    command = [sys.executable, "-m", "benchmarks.large_models.small_cards", *arguments]
+    output = compilers.run_with_compilers(command, "rtx4090")
+    cards = [json.loads(line) for line in output.splitlines()]
+    for card in cards:
+        assert card["fits"] and card["has_fused_attention"]
+        assert abs(card["error"]) <= 0.15
+    return cards
+
+
+def test_stages_need_what_is_estimated_and_widen_in_little_time():
+    arguments = "--layers", "4", "--stages", "2", "--device", "rtx3090", "--widening"
+    first, last = compile_cards("70B", *arguments)
+    assert last["compiled"].keys() == {
+        "start",
+        "backward",
+        "reduce",
+        "update",
+        "evaluate",
+    }
+    assert 0 < first["widening"] <= 0.05 and 0 < last["widening"] <= 0.05
+
+
+def test_eight_billion_parameters_take_at_most_ten_gib_of_one_card():
+    [card] = compile_cards("8B")
+    assert max(card["compiled"].values()) <= 10
