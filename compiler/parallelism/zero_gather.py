@@ -96,10 +96,8 @@ class ZeroGather:
             return self._gather(group, layers, full)
 
         is_trained = [tensor.needs_gradient for tensor in self.tensors]
-        # Frozen layers wait too. XLA's CPU backend may run a gather that does not
-        # depend on the loop beside the loop's own, confuse the two, and abort the
-        # process.
-        late = {name: others.pop(name) for name in self.late if name in others}
+        trained = {t.path.partition("/")[0] for t in self.tensors if t.needs_gradient}
+        late = {name: others.pop(name) for name in self.late if name in trained}
 
         def finish(x: Tree) -> tuple[Tree, Tree]:
             # Transposed, the barrier sends the head's gradient before the blocks'

@@ -205,7 +205,8 @@ def _measure_on_device(
         with configure_loop(loop):
             return measure(model, part)
 
-    return _measure_in_turn(measure_gathered, count, model, batch)
+    ordered = context.model.order_gathers(measure_gathered)
+    return _measure_in_turn(ordered, count, model, batch)
 
 
 def _gather(context: StepContext, model: Params) -> tuple[Params, LoopSettings]:

@@ -23,8 +23,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.parallelism.layers.collective_order import run_in_order
 from diamond.compiler.parallelism.model_axes import (
     UNSHARDED,
     ModelAxes,
@@ -152,6 +154,12 @@ class ShardedModel:
         is_looped = is_looped and not find_layer_problem(use.path)
         return is_looped and self.zero is not None and self.zero.stage == 3
 
+    def order_gathers(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Keeps a CPU from running other collectives beside the loop over blocks."""
+        if self.gathers_blocks and is_traced_for_cpu():
+            return functools.partial(run_in_order, function)
+        return function
+
     def to_owned(self, params: Params) -> Params:
         """Converts stored parameters to the owned layout, without communication."""
         if self.zero is None or self.zero.stage == 3:
@@ -271,7 +279,8 @@ class ShardedModel:
         zero = self.zero
         inputs = variables, batch, self.num_microbatches
         if zero and zero.stage == 3 and self.pipeline is None:
-            result = accumulate_gradients(self._differentiate_zero_3, params, *inputs)
+            differentiate = self.order_gathers(self._differentiate_zero_3)
+            result = accumulate_gradients(differentiate, params, *inputs)
             if self.compressed:
                 return result
             # Replicated parameters bypassed the gather, and thus its transpose.

@@ -228,7 +228,7 @@ def _build_model_task(
         if not isinstance(config, Transformer):
             model = model._replace(num_blocks=0)
         elif loss is None:  # What a trace would find is known.
-            use = BlockUse("", is_looped(config.layers, train.remat), ("head", "norm"))
+            use = BlockUse("", is_looped(config.layers, train.remat), ("head",))
             model = model._replace(block_use=use)
         task = build_task(train, model, objective, optimizer, shapes=shapes)
         is_narrow = isinstance(config, Transformer) and config.width <= MAX_TILED_WIDTH
