@@ -44,7 +44,7 @@ def read_dim_names(variable: nnx.Variable[Any]) -> tuple[str, ...]:
         return ()
     names = tuple(map(_parse_spec_entry, spec))
     # A partition spec may omit trailing dims.
-    num_omitted = variable.ndim - len(names)
+    num_omitted: int = variable.ndim - len(names)
     return names + ("none",) * num_omitted
 
 

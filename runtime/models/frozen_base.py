@@ -29,6 +29,8 @@ M = TypeVar("M", bound=nnx.Module)
 # These are the names that Diamond, `transformers` and timm give to heads and routers.
 _EXACT_LAYERS = {"head", "lm_head", "embed_out", "classifier", "score", "router"}
 _COMPUTE_DTYPES = {"bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
+# Removing `base` would be no way out, since a quantized download supplies its own.
+_UNPACKED = "write `base = bf16` with `precision = bf16`"
 _pack = jax.jit(Packing.pack, static_argnums=0)  # Equal kernels share its trace.
 
 
@@ -104,7 +106,7 @@ def _check_packings(
         what = "experts" if name == "mxfp4" else "linear layers beside its head"
         raise ValueError(
             f"`base = {name}` of `lora` has no effect, since the model has no frozen "
-            f"{what}: remove `base`" + ", or use `nf4`" * (name == "mxfp4")
+            f"{what}: " + ("write `base = nf4`" if name == "mxfp4" else _UNPACKED)
         )
     # Loops and stages compile one block for all.
     number = re.compile(rf"^{re.escape(blocks)}/\d+/")
@@ -112,5 +114,5 @@ def _check_packings(
     if mixed := [path for path in trained if number.sub("*/", path) in kinds]:
         raise ValueError(
             f"`groups` train `{mixed[0]}`, which the other blocks hold in {name}"
-            f"{NOT_BUILT}: train that layer in all blocks or in none, or remove `base`"
+            f"{NOT_BUILT}: train that layer in all blocks or in none, or {_UNPACKED}"
         )

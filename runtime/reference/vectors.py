@@ -70,7 +70,7 @@ def flatten(tree: Tree) -> Vector:
     if len(dtypes) > 1:
         raise ValueError(f"expected parameters of a single dtype, got {dtypes}")
     leaves = [np.zeros(x.shape) if x.dtype == jax.float0 else x for x in leaves]
-    return join_leaves([x.astype(*dtypes or [x.dtype], copy=False) for x in leaves])
+    return join_leaves([np.asarray(x, dtypes[0] if dtypes else None) for x in leaves])
 
 
 def join_leaves(leaves: Sequence[Array]) -> Vector:

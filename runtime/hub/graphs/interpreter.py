@@ -208,7 +208,8 @@ class _Frame:
             return row(**args)
         # The input is multiplied by one factor and then by the other. Forming `b @ a`
         # first would need a gradient as large as the whole weight.
-        base, a, b = weight.weight.astype(dtype), *self.read(weight[1:], dtype)
+        base = weight.weight.astype(dtype)
+        a, b = self.read([weight.a, weight.b], dtype)
         if name == "linear":
             return row(**args | {"weight": base}) + args["x"] @ a.T @ b.T
         if name == "addmm" and isinstance(base, Packed):
