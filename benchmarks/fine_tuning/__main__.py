@@ -23,7 +23,6 @@ from huggingface_hub import snapshot_download
 
 from benchmarks.fine_tuning import job
 
-FILES = ["*.json", "model.safetensors", "merges.txt"]
 # TRL's settings. `alike` has Diamond's batches and shared factors, and recomputes
 # nothing. All start from Diamond's adapters, so Diamond runs first.
 RIVALS = ["defaults", "packing", "alike"]
@@ -43,7 +42,7 @@ def main() -> None:
     os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)  # Every start compiles.
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
-        model = options.model or snapshot_download(job.MODEL, allow_patterns=FILES)
+        model = options.model or snapshot_download(job.MODEL, allow_patterns=job.FILES)
         (root / job.BASE).symlink_to(Path(model).resolve())
         os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
         if options.sites:

@@ -6,8 +6,10 @@ import resource
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+FILES = ["*.json", "model.safetensors", "merges.txt"]
 RANK, ALPHA, LEARNING_RATE = 8, 16, 1e-3
 # A packed batch has about as many chats as TRL's default batch of 8.
 BATCH, CONTEXT = 2, 256
@@ -42,6 +44,15 @@ def write_chats(
 
     for name, count in ((CHATS, num_chats), (HELD_OUT, num_held_out)):
         (root / name).write_text("".join(make_chat() for _ in range(count)))
+
+
+def share_factors(model: Any) -> None:
+    """Ties the factors that start equal: Diamond has one for fused projections."""
+    factors: dict[bytes, Any] = {}
+    for name, layer in model.named_modules():
+        if name.endswith("lora_A.default"):
+            values = layer.weight.detach().numpy().tobytes()
+            layer.weight = factors.setdefault(values, layer.weight)
 
 
 def report(

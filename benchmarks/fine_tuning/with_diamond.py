@@ -62,16 +62,19 @@ def train(root: Path, seed: str) -> None:
     _write_start(root)
 
 
+def write_initial_adapters(session: Any, state: Any, root: Path) -> None:
+    """Writes the adapters of a state, for `peft` to start from."""
+    params = flatten_dict(session.program.params(state))
+    tensors = {".".join(map(str, path)): np.asarray(x) for path, x in params.items()}
+    write_adapter(session.scheme, tensors, root / job.START, None)
+
+
 def _write_start(root: Path) -> None:
     """Writes the initial adapters, and the input tokens of each step's chats."""
     session = open_session(diamond.load(root / "tune.diamond"), root)
     scheme, program = session.scheme, session.program
-    params = program.params(program.init(jax.random.key(scheme.train.seed)))
-    tensors = {
-        ".".join(map(str, path)): np.asarray(x)
-        for path, x in flatten_dict(params).items()
-    }
-    write_adapter(scheme, tensors, root / job.START, None)
+    state = program.init(jax.random.key(scheme.train.seed))
+    write_initial_adapters(session, state, root)
     batches = []
     for step in range(scheme.train.steps):
         tokens = session.data.batch_at(step)["x"].ravel().tolist()

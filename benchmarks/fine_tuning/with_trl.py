@@ -93,20 +93,11 @@ def train(root: Path, mode: str, seed: int) -> None:
     start = peft.load_peft_weights(str(root / job.START))
     peft.set_peft_model_state_dict(trainer.model, start)
     if mode == "alike":
-        _share_factors(trainer.model)
+        job.share_factors(trainer.model)
         _replay_batches(trainer, root)
     trainer.train()
     times, losses = zip(*evaluations, strict=True)
     job.report(ends, times[0] - starts[0], losses)
-
-
-def _share_factors(model: Any) -> None:
-    """Ties the factors that start equal: Diamond has one for fused projections."""
-    factors: dict[bytes, Any] = {}
-    for name, layer in model.named_modules():
-        if name.endswith("lora_A.default"):
-            values = layer.weight.detach().numpy().tobytes()
-            layer.weight = factors.setdefault(values, layer.weight)
 
 
 def _replay_batches(trainer: Any, root: Path) -> None:
