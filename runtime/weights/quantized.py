@@ -77,6 +77,11 @@ class QuantizedTensor:
             raise AttributeError(name)
         return getattr(self.rows, name)
 
+    @property
+    def nbytes(self) -> int:
+        """The bytes of the decoded values."""
+        return self.rows.size * self.dtype.itemsize
+
     def __len__(self) -> int:
         """Returns the length of the first dim."""
         return len(self.rows)

@@ -143,6 +143,8 @@ def _read_file(path: Path) -> Tensors:
         data.filename = str(path)
         header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
         body_start = LENGTH_BYTES + header_bytes
+        if data[:4].tobytes() == b"GGUF":
+            raise ValueError("it is in GGUF, so download the original weights instead")
         if body_start > len(data):
             raise ValueError("header is longer than the file")
         if header_bytes > MAX_HEADER_BYTES:

@@ -23,6 +23,8 @@ bnb = pytest.importorskip("bitsandbytes", reason="needs bitsandbytes")
 pytestmark = pytest.mark.slow
 
 SHAPES = [(192, 576), (37, 96), (5, 24), (9, 15)]
+TOKENS = np.random.default_rng(0).integers(3, 8, (2, 9))
+BATCH = {"x": TOKENS[:, :-1], "y": TOKENS[:, 1:]}
 
 
 @pytest.fixture(autouse=True)
@@ -145,22 +147,38 @@ def test_a_download_is_the_librarys_model(tmp_path, write, family, base, num_qua
         np.testing.assert_array_equal(weights[name][()], x.detach(), name)
     formats = [getattr(x, "format", None) for x in weights.values()]
     assert formats.count(base) == num_quantized
+    train = diamond.Train(adapt=diamond.Lora())
+    scheme = diamond.Scheme("a", diamond.Imported("base"), train=train)
+    assert_same_loss(diamond.compile(scheme, root=tmp_path, batch=BATCH), model, base)
 
-    # A run holds the stored codes, as an imported model and as the built-in one.
-    tokens = np.random.default_rng(0).integers(3, 8, (2, 9))
-    batch = {"x": tokens[:, :-1], "y": tokens[:, 1:]}
-    logits = model(torch.tensor(batch["x"])).logits.transpose(1, 2)
-    expected = torch.nn.functional.cross_entropy(logits, torch.tensor(batch["y"]))
-    models = {None: diamond.Imported("base")}
-    if family != "GptOss":
-        models["theirs"] = diamond.read_transformer(tmp_path / "theirs", context=8)
-    for folder, own in models.items():
-        train = diamond.Train(pretrained=folder, adapt=diamond.Lora())
-        scheme = diamond.Scheme("a", own, train=train)
-        program = diamond.compile(scheme, root=tmp_path, batch=batch)
-        assert {x.format for x in program.task.packings.values()} == {base}
-        metrics = program.evaluate(program.init(jax.random.key(0)), batch)
-        assert metrics["loss"] == pytest.approx(expected.item(), abs=1e-5)
+
+@pytest.mark.parametrize(
+    ("write", "family", "base"),
+    [
+        (write_nf4, "llama", "nf4"),
+        (write_nf4, "gpt2", "nf4"),
+        (write_mixture, "Qwen3Moe", "fp8"),
+    ],
+)
+def test_the_built_in_model_has_the_librarys_loss(tmp_path, write, family, base):
+    model = write(tmp_path / "theirs", family).eval()
+    make_tokenizer().save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "a.txt").write_text("red rose blue sky " * 200)
+    scheme = diamond.Scheme(
+        "a",
+        diamond.read_transformer(tmp_path / "theirs", context=8),
+        diamond.Text(files="a.txt", tokenizer="tokenizer.json", batch=2),
+        diamond.Train(pretrained="theirs", adapt=diamond.Lora()),
+    )
+    assert_same_loss(diamond.compile(scheme, root=tmp_path), model, base)
+
+
+def assert_same_loss(program, model, base):
+    assert {x.format for x in program.task.packings.values()} == {base}
+    logits = model(torch.tensor(BATCH["x"])).logits.transpose(1, 2)
+    expected = torch.nn.functional.cross_entropy(logits, torch.tensor(BATCH["y"]))
+    metrics = program.evaluate(program.init(jax.random.key(0)), BATCH)
+    assert metrics["loss"] == pytest.approx(expected.item(), abs=1e-5)
 
 
 def test_an_import_refuses_what_it_would_misread(tmp_path):

@@ -293,3 +293,19 @@ def test_an_import_finds_the_codes_of_fused_and_transposed_matrices(tmp_path) ->
     packing = Packing("nf4", -2, 16)
     packed = pack_lazily(found["fused"], packing)[()]
     np.testing.assert_array_equal(packing.unpack(packed), fused)
+
+
+@pytest.mark.slow
+def test_a_run_exports_the_stored_values_where_it_has_no_adapters(tmp_path) -> None:
+    scheme, _ = load_scheme(tmp_path, 'adapt = lora(targets = ["o_proj"])')
+    diamond.run(scheme, tmp_path / "run", tmp_path)
+    diamond.export(tmp_path / "run", tmp_path / "out")
+    assert "quantization" not in (tmp_path / "out/config.json").read_text()
+    expected = read_weights(tmp_path / "base")[UP][()]
+    np.testing.assert_array_equal(read_tensors(tmp_path / "out")[UP], expected)
+
+
+def test_a_file_of_gguf_is_refused_by_name(tmp_path) -> None:
+    (tmp_path / "model").write_bytes(b"GGUF\3\0\0\0" + bytes(64))
+    with pytest.raises(DataError, match=r"GGUF.*download the original"):
+        read_weights(tmp_path / "model")
