@@ -158,7 +158,7 @@ def _open_fp8(parts: Tensors, height: int, width: int) -> StoredMatrix:
     grid = -(-outputs // height), -(-inputs // width)
     scales = _take(parts, "_scale_inv", [*experts, *grid], *_FLOATS).reshape(-1, *grid)
 
-    def find_scales(rows: Array, columns: Array) -> Array:
+    def find_scales(rows: Array, columns: Array) -> Any:
         index = rows // outputs, rows % outputs // height, columns // width
         return scales[index].astype(np.float32)
 
@@ -188,7 +188,7 @@ def _open_rows(kind: str, shape: Any, data: Array, scales: Array) -> StoredMatri
     scales = scales.reshape(-1, scales.shape[-1])
     block = shape[-1] // scales.shape[-1]
 
-    def find_scales(rows: Array, columns: Array) -> Array:
+    def find_scales(rows: Array, columns: Array) -> Any:
         return scales[rows, columns // block].astype(np.float32)
 
     shifts = (0,) if kind == "fp8" else (0, 4)
