@@ -7,8 +7,6 @@ the scheme must stay valid as they drop out. The launcher checks this before it 
 any process.
 """
 
-from dataclasses import replace
-
 from diamond.dsl.support import check_support, choose_replica_runner
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries import members
@@ -87,8 +85,6 @@ def find_group_problem(scheme: Scheme, size: int) -> str | None:
     if find_regime(scheme.model).step_reads_all_rows:
         is_complete = size == scheme.mesh[0].size
         return None if is_complete else "learning by sums needs the rows of all"
-    # A list in `hardware` describes all members, and need not suit a smaller group.
-    scheme = replace(scheme, hardware=(), device=None)
     return find_size_problem(members.resize_members(scheme, size), size)
 
 

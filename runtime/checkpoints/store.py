@@ -167,6 +167,16 @@ class CheckpointStore(CheckpointReader):
             for name, array in leaves.to_targets(state).items()
         }
 
+        records = leaves.record_leaves(state)
+        # Their first dims may count replicas, which share one copy.
+        own = {(x.name, x.shape[-1:]) for x in records if x.name in self._frozen}
+
+        def has_frozen(entry: list[Any]) -> bool:
+            step, reference = entry
+            saved = manifest.read_manifest(self.path(step)).leaves
+            names = self._read_reference(step).leaves if reference else ()
+            return {(x.name, x.shape[-1:]) for x in saved if x.name in names} == own
+
         def check_disk() -> None:
             with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
                 num_kept = sum(not self._is_archived(x) for x in self.all_steps())
@@ -174,7 +184,8 @@ class CheckpointStore(CheckpointReader):
                 needed_bytes = num_new * sum(
                     n for x, n in needed.items() if x not in self._frozen
                 )
-                if not self._list_references():
+                # Another cut of a pipeline gives a stage other frozen weights.
+                if not any(map(has_frozen, self.list_metadata(frozen.META_KEY))):
                     needed_bytes += self._frozen.num_bytes
                 _probe_rename(self.directory)
                 disk = os.statvfs(self.directory)

@@ -76,11 +76,10 @@ class SiteStore:
         step, abstract = self._store.latest_step, self._place.abstract
         executables = self._program.executables
         # A checkpoint has these weights as they are held, which spares quantizing them.
-        if (
-            step
-            and self._store.frozen_tensors
-            and self.checkpoints.matches(step, abstract)
-        ):
+        # A whole replica needs the initial ones, though, since the coordinator compares
+        # them, and a run may have trained a group before it froze it.
+        is_stage = STAGE in self._store.meta and self._store.frozen_tensors
+        if step and is_stage and self.checkpoints.matches(step, abstract):
             executables.hold_base(self.checkpoints.restore(step, abstract))
         state: State = self._place.init()
         self._hold_base(state)

@@ -1,7 +1,6 @@
 """Puts a trained model on one device, or says what to do if it does not fit there."""
 
 import contextlib
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +9,7 @@ import jax
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.failures import RunError, is_out_of_memory
+from diamond.runtime.system.memory import find_host_memory
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.weights.deferred import show_progress
 
@@ -37,7 +37,7 @@ def place_weights(tree: Any, device: Any = None, note: NoteFn = no_log) -> Any:
 
 def count_device_bytes(device: Any) -> int:
     """Returns the memory that JAX may use on a device. A CPU has the host's."""
-    host = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    host = find_host_memory()
     return int((device.memory_stats() or {}).get("bytes_limit", host))
 
 

@@ -6,7 +6,6 @@ their step times. An accelerator would idle on such models, and runs one large p
 and one large sum instead.
 """
 
-import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -27,6 +26,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.devices import JAX_GPU_SHARE, read_gpu_share
+from diamond.runtime.system.memory import find_host_memory
 
 # Runs a program once, and returns when its results are there.
 Probe = Callable[[], Any]
@@ -55,7 +55,7 @@ def measure_machine(precision: str) -> Machine:
     per_flop, per_byte, per_step = fit_prices(counts, seconds)
     return Machine(
         MEASURED,
-        memory=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        memory=find_host_memory(),
         product_flops=1 / per_flop,
         bandwidth=1 / per_byte,
         coding_rate=CODED_VALUES / coding_seconds,

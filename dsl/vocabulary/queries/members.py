@@ -96,7 +96,8 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
     if hasattr(data, "batch"):
         data = replace(data, batch=data.batch // outermost.size * num_members)
     mesh = (replace(outermost, size=num_members), *inner_axes)
-    return replace(scheme, mesh=mesh, data=data)
+    # A list in `hardware` describes all members, and need not suit another number.
+    return replace(scheme, mesh=mesh, data=data, hardware=(), device=None)
 
 
 def find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:

@@ -68,8 +68,13 @@ class StageJob(Job):
         A codec rounds where the model is cut, so a change of `hardware` must not move
         the cut. The sites of a served run are told it by their coordinator instead.
         """
-        for _, cut in self.store.checkpoints.list_metadata("cut")[-1:]:
-            if (saved := str(cut or "")) != self.hosted.saved_cut:
+        axis, keys = self.hosted.axis, ("cut", BLOCKS_KEY, "mesh")
+        newest = (self.store.checkpoints.list_metadata(key)[-1:] for key in keys)
+        for (_, cut), (_, blocks), (_, mesh) in zip(*newest, strict=False):
+            # Hosted stages that have recorded no cut had that for unknown devices.
+            is_same = blocks == SEPARATE and mesh.get(axis.name) == axis.size
+            saved = str(cut or "") if cut or is_same else None
+            if saved != self.hosted.saved_cut:
                 self.hosted = self.hosted._replace(saved_cut=saved)
                 vars(self).pop("parts", None)
         self.store.meta["cut"] = ", ".join(str(len(x.blocks)) for x in self.parts)

@@ -4,12 +4,10 @@ The stage's state is known exactly, but the temporaries of its programs are esti
 So a site is refused only if the stage is clearly too large, and is otherwise warned.
 """
 
-import contextlib
-import os
 from dataclasses import replace
-from pathlib import Path
 
 from diamond.compiler.islands.stages.estimates import estimate_stages
+from diamond.compiler.islands.stages.passes import limit_under_way
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import find_frozen_tensors
@@ -19,9 +17,8 @@ from diamond.runtime.assembly.stages import advise_on_memory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.stages.study import StageStudy
+from diamond.runtime.system.memory import find_host_memory
 from diamond.runtime.system.notes import NoteFn, as_warning
-
-_CONTAINER_LIMIT = Path("/sys/fs/cgroup/memory.max")
 
 
 def check_room(study: StageStudy, stage: int, note: NoteFn) -> None:
@@ -36,14 +33,6 @@ def check_room(study: StageStudy, stage: int, note: NoteFn) -> None:
     except SetupError as error:
         ways = "a stage takes less with fewer `blocks`, or under `lora(base = nf4)`"
         raise SetupError(f"{error}; {ways}") from None
-
-
-def find_host_memory() -> int:
-    """Returns the bytes of this host's memory, or of its container if that has less."""
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    with contextlib.suppress(OSError, ValueError):  # Without a limit, it reads `max`.
-        memory = min(memory, int(_CONTAINER_LIMIT.read_text()))
-    return memory
 
 
 def check_memory(job: StageJob, stage: int, own: Program, note: NoteFn) -> None:
@@ -62,7 +51,17 @@ def check_memory(job: StageJob, stage: int, own: Program, note: NoteFn) -> None:
         return
     device = own.mesh.abstract_mesh.abstract_device if all(limits) else None
     model = job.hosted, job.session.task, job.session.step_shapes
-    peak = estimate_stages(*model, [job.parts[stage]], device)[0].peak_bytes
+    [estimate] = estimate_stages(*model, [job.parts[stage]], device)
+    # The blocks' inputs wait on the host for the backward pass of their microbatch.
+    count = min(own.plan.accumulate, limit_under_way(estimate.kept, len(job.parts)))
+    waiting = count * estimate.kept * len(devices)
+    if waiting > (host := find_host_memory()):
+        raise SetupError(
+            f"stage {stage} needs {format_bytes(waiting)} of the host's memory for the "
+            f"microbatches under way, but this site has {format_bytes(host)}: have the "
+            "coordinator give it fewer `blocks`, or make the microbatches smaller"
+        )
+    peak = estimate.peak_bytes + (0 if device else (count - 1) * estimate.kept)
     text = (
         f"stage {stage} needs about {format_bytes(peak)} of memory, but this site's "
         f"{'device' if device else 'host'} offers {format_bytes(limit)}: have the "

@@ -4,6 +4,7 @@ import re
 import shutil
 import threading
 from collections import Counter, defaultdict
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,7 @@ from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import frozen, leaves
 from diamond.runtime.console import gauge
+from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.parcel_protocol import OfferParcel
@@ -33,8 +35,8 @@ SCHEME = """
 """
 
 
-def open_site(folder):
-    session = open_session(load_text(SCHEME)[0], folder)
+def open_site(folder, text=SCHEME):
+    session = open_session(load_text(text)[0], folder)
     store = open_store(session, RunDirectory(folder), print)
     site = SiteStore(store, session.program, session.scheme)
     site.recover()
@@ -63,6 +65,29 @@ def test_all_states_of_a_site_have_the_same_frozen_arrays(tmp_path):
     # A checkpoint with other frozen weights keeps its own.
     site.save(other, "a")
     assert_equal(site.restore(4), other)
+
+
+def test_a_replica_starts_from_initial_weights_whatever_it_has_saved(tmp_path):
+    """The coordinator compares those, and a group may be frozen after its training."""
+    site, program = open_site(tmp_path)
+    initial = site.load()
+    site.unload()
+    site.save(program.init(jax.random.key(1))._replace(step=np.int32(4)), "a")
+    assert_equal(open_site(tmp_path)[0].load(), initial)
+
+
+def test_another_cut_needs_room_for_another_base(tmp_path, monkeypatch):
+    site, _ = open_site(tmp_path)
+    site.save(site.load()._replace(step=np.int32(2)), "a")
+    wider, _ = open_site(tmp_path / "wider", SCHEME.replace("= 6", "= 600"))
+    shutil.copytree(
+        site.checkpoints.directory, wider.checkpoints.directory, dirs_exist_ok=True
+    )
+    disk = SimpleNamespace(f_bavail=150_000, f_frsize=1, f_blocks=1)
+    monkeypatch.setattr("os.statvfs", lambda path: disk)
+    site.check_disk()
+    with pytest.raises(SetupError, match="too little space"):
+        wider.check_disk()
 
 
 def test_a_long_load_tells_how_far_it_is(tmp_path, monkeypatch):

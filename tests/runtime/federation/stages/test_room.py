@@ -1,6 +1,7 @@
 """A site learns early that its stage is too large, and a run keeps its cut."""
 
 import functools
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,12 +10,15 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.members import resize_members
 from diamond.runtime.actors.roles import open_job
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.stages import room
+from diamond.runtime.reference.timeline import make_replica_axes
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system import memory
 from tests.helpers.studies import Consortium
 
 SCHEME = """
@@ -31,11 +35,11 @@ def open_model():
 
 
 def test_a_container_has_less_memory_than_its_host(tmp_path, monkeypatch):
-    monkeypatch.setattr(room, "_CONTAINER_LIMIT", tmp_path / "limit")
-    whole = room.find_host_memory()
+    monkeypatch.setattr(memory, "_CONTAINER_LIMIT", tmp_path / "limit")
+    whole = memory.find_host_memory()
     for text, expected in (("max\n", whole), ("4096\n", 4096)):
         (tmp_path / "limit").write_text(text)
-        assert room.find_host_memory() == expected
+        assert memory.find_host_memory() == expected
 
 
 def test_a_close_estimate_only_warns(tmp_path):
@@ -65,8 +69,11 @@ def test_a_close_estimate_only_warns(tmp_path):
         ({"cut": "2, 3"}, [2, 3]),
         ({"cut": "2, 2, 1"}, [1, 4]),
         ({"cut": "2, x"}, [1, 4]),
-        # A checkpoint without a cut has that for unknown devices.
-        ({}, [3, 2]),
+        # A checkpoint of these hosted stages without a cut has that for unknown
+        # devices.
+        ({"blocks": "separate", "mesh": {"site": 2}}, [3, 2]),
+        ({"blocks": "separate", "mesh": {"site": 3}}, [1, 4]),
+        ({"mesh": {"site": 2}}, [1, 4]),
     ],
 )
 def test_a_launched_run_keeps_its_cut(saved, expected, tmp_path, monkeypatch):
@@ -107,3 +114,23 @@ def test_a_served_run_keeps_its_cut_on_other_hardware(tmp_path, monkeypatch):
     group.text = longer.replace("l4, b200", "b200, l4")
     assert group.train_again().steps == 2
     assert any("stage 0 holds 1 block," in x for x in group.coordinator.notes)
+
+
+def test_the_host_must_hold_the_microbatches_that_wait(tmp_path, monkeypatch):
+    job = open_job(*open_model(), RunDirectory(tmp_path))
+    plan = job.make_program(jax.devices()[:1], 0).island.program.plan
+    card = SimpleNamespace(memory_stats=lambda: {"bytes_limit": 1000})
+    abstract = SimpleNamespace(abstract_device="card")
+    mesh = SimpleNamespace(local_devices=[card], abstract_mesh=abstract)
+    own = SimpleNamespace(mesh=mesh, plan=replace(plan, accumulate=32))
+    estimate = SimpleNamespace(peak_bytes=0, kept=2**30)
+    monkeypatch.setattr(room, "estimate_stages", lambda *_: [estimate])
+    monkeypatch.setattr(room, "find_host_memory", lambda: 5 * 2**30)
+    with pytest.raises(SetupError, match=r"6(.0+)? GiB of the host's memory"):
+        room.check_memory(job, 0, own, print)
+
+
+def test_a_smaller_group_can_be_replayed_on_listed_hardware():
+    text = "mesh { a = 3 }; replicas over a { }; hardware { device = [l4, l4, b200] }"
+    [axis] = make_replica_axes(resize_members(load_text(text)[0], 2))
+    assert axis.size == 2
