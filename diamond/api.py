@@ -412,7 +412,9 @@ def _start_training(data: object, progress: bool) -> Iterator[tuple[Peers, Progr
 def restore(program: Program, out: str | Path, step: int | None = None) -> State:
     """Loads the training state from a checkpoint in a run directory.
 
-    The directory is only read, so this is safe while a run is writing to it.
+    The directory is only read, so this is safe while a run is writing to it. Under
+    `precision = bf16`, frozen parameters that it has in fp32 are rounded, as every
+    forward pass rounds them. `export` gives them as they were saved.
 
     `distill` trains a single model, the student, to imitate an ensemble. To restore the
     student, compile `diamond.student_of(scheme)`, and name its run directory inside the

@@ -51,6 +51,7 @@ from diamond.compiler.program.footprints import HeldOut
 from diamond.compiler.program.peak_memory import describe_peaks, estimate_peaks
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
+from diamond.compiler.step.frozen import widen_frozen
 from diamond.compiler.step.shared_arrays import copy_shared
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Params, Task
@@ -252,7 +253,7 @@ class Program:
             other variables. For an ensemble or a population, each array has a leading
             member dim.
         """
-        params = copy_shared(self._average_replicas(state))
+        params = copy_shared(widen_frozen(self.plan, self._average_replicas(state)))
         has_members = find_member_axis(self.plan.axes) is not None
         export = jax.vmap(self.task.export) if has_members else self.task.export
         exported = export(params)
@@ -265,17 +266,7 @@ class Program:
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:
-        """Returns the model for a user, whose parameters have one floating type."""
-        rounded = {
-            x.path for x in self.plan.tensors if x.is_frozen and x.dtype == "bfloat16"
-        }
-
-        def widen(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
-            path = jax.tree_util.keystr(keys, simple=True, separator="/")
-            return x.astype(np.float32) if path in rounded else x
-
-        params = move_tree(self.executables.consolidate(self._place(state)), DEVICE)
-        return jax.tree.map_with_path(widen, params)
+        return move_tree(self.executables.consolidate(self._place(state)), DEVICE)
 
     @_in_own_precision
     def local_params(self, state: State, *, equal_axis: str | None = None) -> Params:
@@ -292,7 +283,7 @@ class Program:
             ValueError: If the local devices do not hold a complete replica.
         """
         params = self.executables.consolidate(self._place(state), equal_axis=equal_axis)
-        return jax.tree.map(assemble_local_shards, params)
+        return widen_frozen(self.plan, jax.tree.map(assemble_local_shards, params))
 
     @_in_own_precision
     def model(self, state: State, member: int | None = None) -> Any:
@@ -317,6 +308,8 @@ class Program:
             raise ValueError(f"`{name}` has one model: omit `member`")
         if member is not None:
             params = jax.tree.map(lambda leaf: leaf[member], params)
+        if self.task.predictions is None:  # The scheme's loss would round them again.
+            params = widen_frozen(self.plan, params)
         return self.task.module(params)
 
     @_in_own_precision
@@ -333,7 +326,8 @@ class Program:
         pairs = zip(ranks, replica_axes, strict=True)
         # Only loose axes, along which replicas may differ, have a dim in the state.
         index = tuple(int(rank) for rank, axis in pairs if axis.is_loose)
-        return jax.tree.map(lambda leaf: np.asarray(leaf)[index], state.params)
+        params = jax.tree.map(lambda leaf: np.asarray(leaf)[index], state.params)
+        return widen_frozen(self.plan, params)
 
     def evaluate(self, state: State, data: Any) -> dict[str, float]:
         """Computes the task's metrics for the replica-averaged model.

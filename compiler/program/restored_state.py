@@ -59,6 +59,10 @@ def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Arra
     array = np.asarray(leaf)
     if array.dtype.kind == "V" and array.itemsize == target.dtype.itemsize:
         array = array.view(target.dtype)  # `np.savez` forgets types such as bfloat16.
+    # Frozen parameters may have been saved, or replaced, in the type of trained ones.
+    is_weight = path[0].name in ("params", "average")
+    if is_weight and (array.dtype.name, target.dtype.name) == ("float32", "bfloat16"):
+        array = array.astype(target.dtype)
     if (array.shape, array.dtype) != (target.shape, target.dtype):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
         raise ValueError(

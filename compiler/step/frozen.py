@@ -110,3 +110,14 @@ def find_frozen_leaves(plan: Plan) -> FrozenLeaves:
     indices = frozenset(i for i, t in enumerate(plan.tensors) if t.path in paths)
     unread = frozenset(i for i in indices if not plan.tensors[i].needs_gradient)
     return FrozenLeaves(indices, unread)
+
+
+def widen_frozen(plan: Plan, params: Params) -> Params:
+    """Gives the frozen parameters in bf16 the type of all others, as users expect."""
+    rounded = {x.path for x in plan.tensors if x.is_frozen and x.dtype == "bfloat16"}
+
+    def widen(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
+        path = jax.tree_util.keystr(keys, simple=True, separator="/")
+        return x.astype("float32") if path in rounded else x
+
+    return jax.tree.map_with_path(widen, params)

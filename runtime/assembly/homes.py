@@ -67,7 +67,8 @@ def open_origin(
         return None, out
     checkpoint = open_to_read(branch_from, warn)
     origin, _ = split_checkpoint(checkpoint)
-    return checkpoint, origin if (origin / RUN_INFO_FILE).exists() else out
+    is_there = checkpoint.exists() or (origin / RUN_INFO_FILE).exists()
+    return checkpoint, origin if is_there else out
 
 
 def open_root(

@@ -27,7 +27,8 @@ from diamond.runtime.models.layers import Dense, PackedParam
 
 M = TypeVar("M", bound=nnx.Module)
 # These are the names that Diamond, `transformers` and timm give to heads and routers.
-_EXACT_LAYERS = {"head", "lm_head", "embed_out", "classifier", "score", "router"}
+_EXACT_LAYERS = {"head", "lm_head", "embed_out", "classifier", "score", "qa_outputs"}
+_EXACT_LAYERS |= {"router", "wg"}
 _COMPUTE_DTYPES = {"bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
 # Removing `base` would be no way out, since a quantized download supplies its own.
 _UNPACKED = "write `base = bf16` with `precision = bf16`"

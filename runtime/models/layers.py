@@ -54,7 +54,10 @@ class PackedParam(nnx.Param[jax.Array]):
 def read_kernel(param: nnx.Variable[jax.Array]) -> Kernel:
     """Returns a parameter's array, which stays packed if it is."""
     if isinstance(param, PackedParam):
-        return Packed(param.get_raw_value(), param.packing, param.wide_dtype)
+        data = param.get_raw_value()
+        # A user may have written the widened values back.
+        is_packed = data.dtype == "uint8" or param.packing.format == "bf16"
+        return Packed(data, param.packing, param.wide_dtype) if is_packed else data
     return param.get_value()
 
 

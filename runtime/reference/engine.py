@@ -218,7 +218,9 @@ class ReferenceEngine:
             if any(is_param_exchange_due(outer, state.step) for outer in outer_axes):
                 state = rule.on_outer_move(axis, state)
         if state.variables:
-            variables = exchange_variables(axes, state.variables, state.step)
+            variables = exchange_variables(
+                axes, state.variables, state.step, state.params[0]
+            )
             state = state._replace(variables=variables)
         # 7. Update the moving average that evaluation uses.
         if train.average is not None:

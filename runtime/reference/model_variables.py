@@ -24,6 +24,7 @@ import numpy as np
 from diamond.compiler.step.task import Task
 from diamond.runtime.reference import jax_ops, vectors
 from diamond.runtime.reference.batches import Batch, split_batch
+from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.exchange import average_floats
 from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
@@ -152,15 +153,26 @@ def _jit_joint_grad(
 
 
 def exchange_variables(
-    axes: Sequence[ReplicaAxis], variables: tuple[Tree, ...], step: int
+    axes: Sequence[ReplicaAxis], variables: tuple[Tree, ...], step: int, params: Tree
 ) -> tuple[Tree, ...]:
     """Averages the members' variables over each loose axis that is due at `step`.
 
     An axis is loose if its replicas can differ between steps. `differentiate_jointly`
-    has already averaged over the other axes.
+    has already averaged over the other axes. The variables go with the last fragment of
+    `params`, but frozen ones with weights in few bits are never exchanged.
     """
+    paths, leaves = zip(*vectors.walk_leaves(params), strict=True)
     for axis in reversed(axes):
-        is_due = axis.agreement_at(step).is_due(step)
+        agreement = axis.agreement_at(step)
+        last = max(
+            index
+            for index, own in enumerate(
+                assign_fragments(params, agreement.num_fragments)
+            )
+            if any(paths[i] not in axis.frozen for i in own)
+            or all(leaves[i].dtype.itemsize >= 4 for i in own)
+        )
+        is_due = agreement.is_due(step, last)
         if is_due and axis.is_loose and not axis.has_separate_models:
             variables = average_floats(axis, step, variables)
     return variables

@@ -5,12 +5,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
 import diamond
 from diamond.compiler.islands.wire_format import WireFormat
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import check_identity
 from diamond.runtime.failures import SetupError
+from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers import islands
 from tests.helpers.deep_graphs import make_model, write_deep_model
@@ -83,7 +85,8 @@ def start(scheme, model):
 
 def read_base(program, state):
     """Returns the frozen weights as the state holds them, by their paths."""
-    arrays = name_arrays(program.task.export(program.member_params(state, 0)))
+    params = program.executables.consolidate(state)
+    arrays = name_arrays(program.task.export(jax.device_get(params)))
     return {path: x for path, x in arrays.items() if "adapter" not in path}
 
 
@@ -257,3 +260,37 @@ def test_codes_are_never_read_in_another_format(packing, message):
     assert check_identity(saved, saved) == []
     with pytest.raises(SetupError, match=f"`up/kernel`.*{message}"):
         check_identity(saved, current, may_change=True)
+
+
+class Normed(nnx.Module):
+    def __init__(self, rngs):
+        self.a = nnx.Sequential(
+            nnx.Linear(64, 4, rngs=rngs), nnx.BatchNorm(4, rngs=rngs)
+        )
+        self.b = nnx.Linear(4, 10, rngs=rngs)
+
+    def __call__(self, x):
+        return self.b(self.a(x.reshape(len(x), -1)))
+
+
+@pytest.mark.slow
+def test_statistics_go_with_the_last_fragment_that_is_exchanged(load):
+    text = DIGITS + agree("consistency = local(every = 2, fragments = 2)")
+    adapt = 'adapt = lora(rank = 2, base = nf4, targets = ["a/*"])'
+    scheme = load(text, f"precision = fp64; {SGD}; {adapt}")
+    program, state = start(scheme, Normed)
+    assert [x.fragment for x in program.plan.exchanges] == [0]
+    engine = ReferenceEngine(program.scheme, program.task)
+    batch = diamond.open_data(scheme).batch_at(0)
+    expected = engine.step(engine.init(jax.random.key(0)), batch)[0].variables[0]
+    found = name_arrays(program.step(state, batch)[0].variables)
+    for path, x in name_arrays(expected).items():
+        np.testing.assert_allclose(found[path], [x, x], 1e-10)
+
+
+def test_a_program_takes_and_gives_frozen_weights_in_fp32(load):
+    program, state = start(load(MLP, "precision = bf16; adapt = lora"), None)
+    params = program.member_params(state, 0)
+    again = program.local_params(jax.device_get(state)._replace(params=params))
+    assert {x.dtype.name for x in jax.tree.leaves((params, again))} == {"float32"}
+    np.testing.assert_equal(again, params)
