@@ -264,19 +264,17 @@ def test_codes_are_never_read_in_another_format(packing, message):
 
 class Normed(nnx.Module):
     def __init__(self, rngs):
-        self.a = nnx.Sequential(
-            nnx.Linear(64, 4, rngs=rngs), nnx.BatchNorm(4, rngs=rngs)
-        )
-        self.b = nnx.Linear(4, 10, rngs=rngs)
+        self.a, self.b = nnx.Linear(64, 4, rngs=rngs), nnx.Linear(4, 10, rngs=rngs)
+        self.c = nnx.BatchNorm(4, rngs=rngs)
 
     def __call__(self, x):
-        return self.b(self.a(x.reshape(len(x), -1)))
+        return self.b(self.c(self.a(x.reshape(len(x), -1))))
 
 
 @pytest.mark.slow
 def test_statistics_go_with_the_last_fragment_that_is_exchanged(load):
     text = DIGITS + agree("consistency = local(every = 2, fragments = 2)")
-    adapt = 'adapt = lora(rank = 2, base = nf4, targets = ["a/*"])'
+    adapt = 'adapt = lora(rank = 2, base = nf4, targets = ["a"])'
     scheme = load(text, f"precision = fp64; {SGD}; {adapt}")
     program, state = start(scheme, Normed)
     assert [x.fragment for x in program.plan.exchanges] == [0]
