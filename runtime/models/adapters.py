@@ -23,6 +23,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.queries.groups import (
@@ -34,7 +35,7 @@ from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.expert_layers import ExpertDense
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.models.initial_noise import sample_normal_by_keys
-from diamond.runtime.models.layers import Dense, PackedParam
+from diamond.runtime.models.layers import Dense, PackedParam, transpose_gradient
 
 M = TypeVar("M", bound=nnx.Module)
 
@@ -52,6 +53,7 @@ class Adapter(nnx.Module):
         self.column_group = getattr(layer, "column_group", None)
         self.row_group = getattr(layer, "row_group", None)
         self.scale = config.alpha / config.rank
+        self.has_base = config.base is not None
         std = 1 / math.sqrt(math.prod(shape[start:stop]))
         self.a = nnx.Param(std * noise, dims=dims and (*dims[:stop], "rank"))
         b = jnp.zeros((*shape[:start], config.rank, *shape[stop:]), jnp.float32)
@@ -60,7 +62,11 @@ class Adapter(nnx.Module):
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[rows, inputs]` to a low-rank correction, `[rows, outputs]`."""
         a, b = self.read_factors()
-        return self.scale * (x @ a.reshape(-1, len(b))) @ b.reshape(len(b), -1)
+        a = a.reshape(-1, len(b))
+        # This changes the gradient's last bits, and runs without `base` keep theirs.
+        if self.has_base and is_traced_for_cpu():
+            a = transpose_gradient(a)
+        return self.scale * (x @ a) @ b.reshape(len(b), -1)
 
     def read_factors(self) -> tuple[jax.Array, jax.Array]:
         """Returns the values of `a` and `b`."""

@@ -30,6 +30,10 @@ from diamond.compiler.parallelism.layers.token_blocks import (
 )
 from diamond.compiler.parallelism.sequence import SequenceGroup
 
+# `FrozenLogits` compiles at most this many products, which differ by at least so much.
+_MAX_SIZES = 8
+_MIN_ROWS = 64
+
 
 class LogitSums(NamedTuple):
     """Reductions over the vocabulary, `[examples, tokens]` in at least fp32.
@@ -78,6 +82,46 @@ class FactoredLogits:
         subscripts = "ev" if self.vocab_dim else "ve"
         sums = _reduce_blocks(size, subscripts, x, self.kernel, targets)
         return LogitSums(*(a[:, :num_tokens] for a in sums))
+
+
+class FrozenLogits(FactoredLogits):
+    """Stands for the logits of a head that has all classes, and gets no gradient.
+
+    In chats, about half of the tokens are questions or padding, whose targets are
+    negative. Their logits are not computed, and their results mean nothing.
+    """
+
+    def reduce(self, targets: jax.Array) -> LogitSums:
+        """Reduces the logits of each token that has a class in `[examples, tokens]`."""
+        x = self.features.reshape(targets.size, -1)
+        inputs, kernel = jax.lax.stop_gradient((x, self.kernel))
+        subscripts = "ev" if self.vocab_dim else "ve"
+        is_counted = targets.ravel() >= 0
+        order = jnp.argsort(~is_counted)
+
+        def normalize(count: int) -> tuple[jax.Array, jax.Array]:
+            """Returns the log-sum-exp of the first tokens in order, and its slope."""
+            rows = order[:count]
+            logits = einsum(f"te,{subscripts}->tv", inputs[rows], kernel)
+            largest = logits.max(-1, keepdims=True)
+            weights = jnp.exp(logits - largest)
+            total = weights.sum(-1, keepdims=True)
+            slope = einsum(f"tv,{subscripts}->te", weights, kernel) / total
+            lse = (largest + jnp.log(total))[:, 0]
+            zeros = jnp.zeros_like(inputs)
+            return zeros[:, 0].at[rows].set(lse), zeros.at[rows].set(slope)
+
+        # Shapes are static, so a batch takes the least of a few sizes that suffices. A
+        # loop over blocks would read the whole kernel once for each.
+        unit = max(_MIN_ROWS, -(-len(x) // _MAX_SIZES))
+        branches = [partial(normalize, n + unit) for n in range(0, len(x), unit)]
+        lse, slope = jax.lax.switch((is_counted.sum() - 1) // unit, branches)
+        # This adds zero, but gives `lse` its gradient without keeping any logits.
+        lse += ((x - inputs) * slope).sum(-1)
+        vectors = jnp.take(kernel, targets.ravel(), self.vocab_dim, mode="clip")
+        target = (x * jnp.moveaxis(vectors, self.vocab_dim, 0)).sum(-1)
+        sums = lse, target, x @ kernel.sum(self.vocab_dim)
+        return LogitSums(*(a.reshape(targets.shape) for a in sums))
 
 
 @dataclass(frozen=True, eq=False)

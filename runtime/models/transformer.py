@@ -28,7 +28,12 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.blocks import BlockWrapper, apply_blocks
 from diamond.runtime.models.boundaries import Boundary, count_boundaries, wrap_block
-from diamond.runtime.models.factored_logits import FactoredLogits, Logits, WholeLogits
+from diamond.runtime.models.factored_logits import (
+    FactoredLogits,
+    FrozenLogits,
+    Logits,
+    WholeLogits,
+)
 from diamond.runtime.models.layers import (
     NORMS,
     Dense,
@@ -262,6 +267,14 @@ class TransformerModule(nnx.Module):
         if not is_long(x.shape[1]):
             return self.compute_logits(x)
         return FactoredLogits(*self._list_factors(x))
+
+    def factor_frozen_logits(self, x: jax.Array) -> Logits:
+        """Like `factor_logits`, for a head whose kernel is not trained."""
+        is_plain = not (self.vocab_group or getattr(self.head, "adapter", None))
+        # A GPU would have to wait for its host to choose the product's size.
+        if is_plain and is_traced_for_cpu() and not is_long(x.shape[1]):
+            return FrozenLogits(*self._list_factors(x))
+        return self.factor_logits(x)
 
     def factor_whole_logits(self, x: jax.Array) -> Logits:
         """Like `gather_logits`, but forms no long or sharded product."""

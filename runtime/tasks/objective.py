@@ -43,12 +43,14 @@ class Objective(NamedTuple):
         may_factor: Whether the loss accepts `FactoredLogits`, which are the last
             features and the output matrix before they are multiplied. Such a loss need
             not hold the logits of all tokens at once.
+        may_skip: Whether those may be `FrozenLogits`, which skip ignored tokens.
     """
 
     loss: Callable[[ModelAxes], LossFn]
     casts: PrecisionCasts
     accepts_shards: bool = False
     may_factor: bool = False
+    may_skip: bool = False
 
     def select_tokens(self, call: ModelCall, axes: ModelAxes) -> Any:
         """Returns this device's part of what the loss passes to the model."""
@@ -64,6 +66,8 @@ class Objective(NamedTuple):
         """
         if not self.accepts_shards:
             return module.gather_logits(features)
+        if self.may_factor and self.may_skip:
+            return module.factor_frozen_logits(features)
         head = module.factor_logits if self.may_factor else module.compute_logits
         return head(features)
 
@@ -123,4 +127,9 @@ def make_objective(
 
         return compute
 
-    return Objective(make_loss, casts, True, isinstance(train.loss, CrossEntropy))
+    # Skipping changes the last bits of a gradient, and runs without `base` keep theirs.
+    # Groups may train the head. Privacy maps over examples, which runs every branch.
+    has_base = bool(train.adapt and train.adapt.base) and train.precision != "bf16"
+    may_skip = has_base and not (train.groups or train.privacy)
+    may_factor = isinstance(train.loss, CrossEntropy)
+    return Objective(make_loss, casts, True, may_factor, may_skip)
