@@ -26,7 +26,31 @@ def cached_jit(function: Function) -> Function:
 @functools.lru_cache(maxsize=32)
 def jit_value_and_grad(loss: Function) -> Function:
     """Returns a jitted `(params, batch) -> (loss, grads)`."""
-    return jax.jit(jax.value_and_grad(loss, allow_int=True))
+
+    def with_value(*args: Any) -> tuple[Any, Any]:
+        return (value := loss(*args)), value
+
+    return jax.jit(lambda *args: differentiate(with_value)(*args)[::-1])
+
+
+def differentiate(loss: Function) -> Function:
+    """Like `jax.grad` with `has_aux`, but all gradients have one floating type.
+
+    Frozen parameters may be in bf16, or packed into bytes that have no gradient.
+    """
+
+    def run(params: Any, *args: Any) -> tuple[Any, Any]:
+        grads, aux = jax.grad(loss, has_aux=True, allow_int=True)(params, *args)
+        dtype = jax.numpy.result_type(*jax.tree.leaves(params))
+
+        def widen(x: Any) -> Any:
+            return (
+                np.zeros(x.shape, dtype) if x.dtype == jax.float0 else x.astype(dtype)
+            )
+
+        return jax.tree.map(widen, grads), aux
+
+    return run
 
 
 @functools.lru_cache(maxsize=32)

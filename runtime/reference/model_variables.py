@@ -149,7 +149,7 @@ def _jit_joint_grad(
         losses, variables = loss(params, variables, batch)
         return losses.sum(), (losses, variables)
 
-    return jax.jit(jax.grad(sum_losses, has_aux=True, allow_int=True))
+    return jax.jit(jax_ops.differentiate(sum_losses))
 
 
 def exchange_variables(

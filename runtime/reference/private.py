@@ -36,6 +36,7 @@ from diamond.compiler.step.task import (
 )
 from diamond.dsl.vocabulary import Scheme, Zero
 from diamond.dsl.vocabulary.queries.roles import count_unit_rows
+from diamond.runtime.reference import jax_ops
 from diamond.runtime.reference.batches import Batch, count_examples, split_batch
 from diamond.runtime.reference.shards import count_devices
 from diamond.runtime.reference.state import ReferenceState
@@ -142,4 +143,4 @@ def _jit_gradient(stateless: Callable[..., Any], stateful: Any) -> Callable[...,
         num_rows = len(batch[EXAMPLE_INDICES])
         return value.sum / num_rows if isinstance(value, Mean) else value, variables
 
-    return jax.jit(jax.grad(loss, has_aux=True, allow_int=True))
+    return jax.jit(jax_ops.differentiate(loss))

@@ -28,8 +28,7 @@ Tree = dict[str, Any]
 Leaves = list[Array]
 Vector = NDArray[Any]
 LeafIndices = tuple[int, ...]  # Positions in a `Leaves` list.
-# The last is the type of the gradient that JAX gives to the bytes of a packed kernel.
-_FROZEN_DTYPES = np.uint8, jax.numpy.bfloat16, jax.float0
+_FROZEN_DTYPES = np.uint8, jax.numpy.bfloat16
 
 
 class Layout(NamedTuple):
@@ -69,7 +68,6 @@ def flatten(tree: Tree) -> Vector:
     dtypes = sorted({str(x.dtype) for x in leaves if x.dtype not in _FROZEN_DTYPES})
     if len(dtypes) > 1:
         raise ValueError(f"expected parameters of a single dtype, got {dtypes}")
-    leaves = [np.zeros(x.shape) if x.dtype == jax.float0 else x for x in leaves]
     return join_leaves([np.asarray(x, dtypes[0] if dtypes else None) for x in leaves])
 
 
