@@ -332,7 +332,7 @@ def _describe_shortage(
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
 # The largest multiple of 4 KiB that fits in a C int.
 _MAX_TRIM_BYTES = 2**31 - 2**12
-LARGE_BASE, MAX_BLOCK_BYTES = 2**26, 2**27  # The first counts frozen parameters.
+LARGE_BASE, MAX_BLOCK_BYTES = 2**28, 2**27  # The first counts frozen bytes.
 
 
 def keep_memory() -> bool:
@@ -356,13 +356,13 @@ def keep_memory() -> bool:
     return _set_malloc({_ARENA_MAX: 1, _MMAP_MAX: 0, _TRIM_THRESHOLD: _MAX_TRIM_BYTES})
 
 
-def limit_kept_memory(num_frozen_parameters: int) -> None:
+def limit_kept_memory(frozen_bytes: int) -> None:
     """Returns large blocks to the OS under a large base, whose steps dwarf page faults.
 
     glibc often cannot fit an aligned block into the gap that an equal one has left, and
     then holds several.
     """
-    if num_frozen_parameters > LARGE_BASE:
+    if frozen_bytes > LARGE_BASE:
         return_large_blocks(MAX_BLOCK_BYTES)
 
 

@@ -2,8 +2,6 @@
 
 from typing import NamedTuple
 
-import jax.numpy as jnp
-
 from diamond.compiler.cost.compute import (
     count_value_bytes,
     estimate_compute_seconds,
@@ -29,7 +27,7 @@ def count_transfers(plan: Plan) -> dict[str, Transfers]:
         return {"rows": Transfers(rows, rows)}
     if plan.offload != "parameters":
         return {"update": Transfers(state, state)} if plan.offload != "none" else {}
-    params = sum(t.elements * jnp.dtype(t.dtype).itemsize for t in plan.local_tensors)
+    params = sum(t.nbytes for t in plan.local_tensors)
     trained = size * sum(t.elements for t in plan.local_tensors if t.is_updated)
     # Known once activations have been estimated, under `remat = offload`.
     inputs = sum(item.bytes for item in plan.memory if item.name == ON_HOST)

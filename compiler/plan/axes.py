@@ -7,6 +7,7 @@ devices of the inner axes at that index.
 """
 
 import math
+import string
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -142,6 +143,11 @@ class TensorSpec:
     def elements(self) -> int:
         """Total number of elements across all shards."""
         return math.prod(self.shape)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all shards, for a tensor of bytes or of floats."""
+        return self.elements * int(self.dtype.lstrip(string.ascii_letters)) // 8
 
     @property
     def num_values(self) -> int:

@@ -186,7 +186,7 @@ def compile_member(
 
 def warm_up_island(island: Island, batch: Batch) -> None:
     """Compiles for all members and for the loss of one. Other groups compile later."""
-    limit_kept_memory(sum(x.elements for x in find_frozen_tensors(island.program.plan)))
+    limit_kept_memory(sum(x.nbytes for x in find_frozen_tensors(island.program.plan)))
     groups, survivors = [island.full_group], island.full_group[1:]
     if survivors and not find_group_problem(island.program.scheme, len(survivors)):
         groups.append(survivors)

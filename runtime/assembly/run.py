@@ -168,7 +168,7 @@ def run_session(
                 "leaves enough of the privacy budget to finish"
             )
         engine = open_engine(session, progress.note)
-        limit_kept_memory(sum(x.elements for x in engine.frozen_tensors))
+        limit_kept_memory(sum(x.nbytes for x in engine.frozen_tensors))
         store = open_store(session, run, progress.note, session.engine, engine)
         if lines := list_disclosures(session):
             from diamond.runtime.policy.disclosure import describe_exchanges

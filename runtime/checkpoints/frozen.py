@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from orbax.checkpoint.experimental import v1 as ocp
 
@@ -114,7 +113,7 @@ class FrozenWeights:
             for field in ("params", "average")
             for tensor in tensors
         }
-        self.num_bytes = sum(t.elements * jnp.dtype(t.dtype).itemsize for t in tensors)
+        self.num_bytes = sum(t.nbytes for t in tensors)
         self._peers = peers
         self._reference = Reference()
         self._hashed: dict[str, weakref.ref[Any]] = {}

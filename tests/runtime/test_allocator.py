@@ -25,7 +25,7 @@ PROBE = """
     kept = keep_memory() if sys.argv[1] == "keep" else True
     if sys.argv[1] == "limit":
         devices.MAX_BLOCK_BYTES = 2**24
-        devices.limit_kept_memory(10**8)
+        devices.limit_kept_memory(10**9)
     faults()
     print(faults() if kept else 0)
 """

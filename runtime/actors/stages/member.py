@@ -49,7 +49,7 @@ def warm_up_stage(
         return state
 
     with wrap_value_errors():
-        limit_kept_memory(sum(x.elements for x in find_frozen_tensors(own.plan)))
+        limit_kept_memory(sum(x.nbytes for x in find_frozen_tensors(own.plan)))
         # No variable here has the state, whose arrays the warm-up frees as it goes.
         program.warm_up((init or load)(), job.read_shard(0))
 
