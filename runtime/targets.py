@@ -234,7 +234,8 @@ def describe_fit(
         lines += [
             "  activations shrink with `remat = products`, more with `remat = block`, "
             "and with `accumulate`",
-            "  parameters shrink with `zero` or `offload = parameters`",
+            "  parameters shrink with `zero` or `offload = parameters`, or else with "
+            "more stages, and frozen ones with `lora(base = nf4)`",
             f"  or else {OUT_OF_MEMORY_ADVICE}",
         ]
     if device and device.platform == "gpu":

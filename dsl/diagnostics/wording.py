@@ -30,6 +30,7 @@ SYNONYMS = {
     "frequency": "every",
     "half": "fp16",
     "hidden_size": "width",
+    "int4": "nf4",
     "interval": "every",
     "eps_root": "eps",
     "epsilon": "eps",

@@ -73,6 +73,11 @@ def check_value(
     # The `expected` line already lists the choices, so the message omits them.
     reason = f"cannot be `{value}`" if field.spec.choices else violation
     suggestion = did_you_mean(value, field.spec.choices)
+    # A card with a similar name may have twice the memory.
+    if field.spec.family == "device":
+        example = "gpu(memory = 12 GiB, tflops = 25, bandwidth = 360 GB/s)"
+        other = f"describe your card, as in `{example}`"
+        suggestion = f"{suggestion} If not, {other}" if suggestion else other
     return Diagnostic("D029", f"{subject} {reason}", expected=expected, help=suggestion)
 
 
