@@ -3,7 +3,7 @@
     python -m benchmarks.large_models.served_tuning FOLDER [--size tiny|1B|8B]
 
 The model has a Llama's shape and random weights, which stay in FOLDER for the next
-time, as do the logs. The last site is killed after the first checkpoint and started
+time, as do the logs. The last site is killed after a checkpoint and started
 again. The run is then evaluated, sampled from and exported. Each phase's time and
 memory are printed. The exit code is 1 if a site or the coordinator exceeds its bound,
 or if the export is not the rounded base with the adapters added.
@@ -70,7 +70,8 @@ def tune(folder: Path, logs: Path, phases: Phases, steps: int) -> None:
         join(site)
     measure("load and compile", "begun", 0)
     measure(f"steps 1 to {half}", "met", half)
-    measure("first checkpoint", "saved", half)
+    # Sites also save by the clock, so slow steps have had a checkpoint between them.
+    measure("checkpoint", "saved", half)
     phases.commands[SITES[-1]].kill()
     join(SITES[-1])
     measure("restart of site 2", "begun", half)

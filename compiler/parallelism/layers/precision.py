@@ -21,6 +21,11 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
+from diamond.compiler.compat.meshes import is_traced_for_cpu
+
+# On a CPU, a larger operand than this is not widened for the other one's gradient.
+MAX_WIDENED_VALUES = 2**27
+
 
 def round_to_bf16(tree: Any) -> Any:
     """Rounds the floating-point leaves of a tree to bf16.
@@ -70,7 +75,14 @@ def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
         _, vjp_fn = jax.vjp(partial(jnp.einsum, subscripts), a, b)
         # Round the fp32 cotangent first, so that the backward products also run in the
         # operands' lower precision.
-        return vjp_fn(cotangent.astype(a.dtype))
+        cotangent = cotangent.astype(a.dtype)
+        da, db = vjp_fn(cotangent)
+        if b.size > MAX_WIDENED_VALUES and is_traced_for_cpu():
+            # XLA's CPU backend reads bf16 in place only for a result in fp32. Otherwise
+            # it widens the operands, which takes 2 GiB for the head of an 8B model.
+            left, right, out = subscripts.replace("->", ",").split(",")
+            da = fp32_einsum(f"{out},{right}->{left}", cotangent, b).astype(a.dtype)
+        return da, db
 
     einsum = custom_vjp(forward)
     einsum.defvjp(lambda a, b: (forward(a, b), (a, b)), backward)

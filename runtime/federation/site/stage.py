@@ -64,6 +64,7 @@ def _open_study(
         own = open_own_data(hosted, site, reading, options.descriptions)
 
     def plan_and_agree(description: Any) -> StageStudy:
+        note("planning the stages ...")
         study = plan_stages(
             hosted._replace(saved_cut=state.offer.cut),
             options.root,
