@@ -21,6 +21,7 @@ from diamond.runtime.checkpoints.frozen import to_stored_name
 from diamond.runtime.checkpoints.identity import PACKINGS
 from diamond.runtime.checkpoints.parts import StreamedStore
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.stages.study import NamedLayouts, StageStudy
 from diamond.runtime.federation.study import count_bytes
@@ -126,6 +127,8 @@ class ModelWriter:
 
     def _iter_base(self, note: LogFn) -> Iterator[tuple[str, Any]]:
         """Yields the base's parameters, which are read only as they are written."""
+        # The allocator would otherwise keep hundreds of megabytes of written chunks.
+        return_large_blocks(2**20)
         job = self._study.job
         packings = job.store.meta.get(PACKINGS, {})
         base = self._describe_base().open(job.session.scheme, self._run.path, packings)
