@@ -194,7 +194,7 @@ def test_chat(reader: Reader) -> None:
 
 def test_stages(reader: Reader) -> None:
     reader.num_blocks = 3
-    reader.follow("stages", varying="loss")
+    reader.follow("stages", varying="loss|stage 0 holds")
     assert re.search(r"finished +8/8", reader.printed["diamondc status runs/crew"])
     assert diamond.read_transformer(reader.folder / "tuned").layers == 3
 

@@ -134,7 +134,7 @@ def _flatten_jaxpr(
             reshaped_vars.update(
                 [var for var, x in results.items() if is_var(x) and x in reshaped_vars]
             )
-        elif name in ALIASING or name == "rejoin":  # That returns its first operand.
+        elif _is_alias(name, inputs):
             env.update(zip(eqn.outvars, inputs, strict=False))
             if name in _RESHAPES:
                 reshaped_vars.update(eqn.outvars)
@@ -144,6 +144,14 @@ def _flatten_jaxpr(
             operands = [env[atom] if is_var(atom) else None for atom in eqn.invars]
             shapes = tuple(atom.aval for atom in eqn.invars)
             yield OpNode(name, params, operands, outputs, shapes)
+
+
+def _is_alias(name: str, inputs: list[ArrayNode]) -> bool:
+    """Whether an operation's outputs share the memory of its leading operands."""
+    # `remat` rounds what it saves to its own precision, which copies no argument.
+    if name == "reduce_precision":
+        return not inputs[0].num_bytes
+    return name in ALIASING or name == "rejoin"
 
 
 def _get_node(atom: Any, env: dict[Any, ArrayNode]) -> ArrayNode:
