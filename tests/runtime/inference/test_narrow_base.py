@@ -80,9 +80,12 @@ def test_all_uses_agree_with_the_reported_loss(case, tmp_path, monkeypatch):
     found, expected = (diamond.predict(run, x)["probabilities"] for run in runs)
     np.testing.assert_allclose(found, expected, 1e-4, strict=True)
     if is_text:
-        assert len({diamond.sample(run, "def", 9, temperature=0) for run in runs}) == 1
-    # In mixed precision, the module rounds a decoded kernel to bf16, as training does.
-    bound = 2e-2 if precision == "bf16" and scheme.train.adapt.base else 1e-4
+        # Only a run with `pretrained` attends beyond the context of four tokens.
+        for prompt in "dLa":
+            texts = {diamond.sample(run, prompt, 4, temperature=0) for run in runs}
+            assert len(texts) == 1
+    # In mixed precision, the module computes in bf16, as training does.
+    bound = 2e-2 if precision == "bf16" else 1e-4
     for matches in (True, False):
         monkeypatch.setattr(CheckpointReader, "matches", lambda *_, x=matches: x)
         with keep_precision():

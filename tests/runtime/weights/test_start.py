@@ -137,7 +137,7 @@ def test_a_device_reads_its_own_part_alone(tmp_path, monkeypatch) -> None:
     def read_watched(path):
         return {name: Watched(name, x) for name, x in read_tensors(path).items()}
 
-    monkeypatch.setattr(start, "read_tensors", read_watched)
+    monkeypatch.setattr(start, "read_weights", read_watched)
     scheme = load(tmp_path, text, 'train.pretrained="w.safetensors"')
     diamond.compile(scheme, root=tmp_path).init(jax.random.key(0))
     assert largest
