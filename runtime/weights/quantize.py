@@ -15,6 +15,7 @@ from diamond.runtime.weights.lazy import LazyStack, LazyTensor, release_pages
 
 # Quantizing passes over its values many times, so they should stay in a core's cache.
 _CHUNK_VALUES = 2**17
+_CHUNKS_IN_MEMORY = 64
 
 
 def pack_lazily(tensor: LazyTensor, packing: Packing) -> LazyTensor:
@@ -77,4 +78,7 @@ class _PackedTensor:
         for start in range(0, num_rows, count):
             rows = slice(start, min(start + count, num_rows))
             packed[rows] = packing.join_blocks(*read_codes(rows, packing.block))
+            # What has been read of the file would otherwise count as this process's.
+            if start // count % _CHUNKS_IN_MEMORY == 0:
+                release_pages(tensor)
         return packed
