@@ -14,7 +14,6 @@ from typing import Any
 
 from diamond.compiler.cost.machine import look_up_machine
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
-from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary.hardware import GPU_SHARE
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -87,7 +86,7 @@ def weigh_devices(
     # three more copies under any exchange, so that `plan` can vary those under one cut.
     extra = plan.optimizer_bytes + 4 * trained * (5 if hosted.num_replicas > 1 else 2)
     embedding, block, head = (
-        count_bytes(to_shapes(own))
+        sum(t.nbytes for t in own)
         + extra * sum(t.elements for t in own if t.needs_gradient) / max(trained, 1)
         for own in ([t for t in stored if t.path in part] for part in paths)
     )

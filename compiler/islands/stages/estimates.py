@@ -90,8 +90,8 @@ class StageEstimate(NamedTuple):
         state = peak_memory.count_state_bytes(plan)
         outer = plan.axes[0]
         far = [x for x in plan.exchanges if x.agreement.axis == outer.name]
-        frozen = to_shapes([t for t in plan.local_tensors if not t.is_updated])
-        copies = {"gradients": self.sums, "parameters": state - count_bytes(frozen)}
+        frozen = sum(t.nbytes for t in plan.local_tensors if not t.is_updated)
+        copies = {"gradients": self.sums, "parameters": state - frozen}
         extra = largest = max(self.temporaries.values())
         for exchange in far if outer.size > 1 else ():
             # The gradients' sums are kept until the other replicas have answered. So is
