@@ -46,9 +46,11 @@ EXCEPTIONS = {
     r"site\.json/result/steps_per_second": "how long",
     r"sent/\d/\d+/mark": "whether the data has changed",
 }
-# Names that are drawn anew in each run, whatever the data, digests of them, and the
-# day.
-RANDOM = r"runs/name/date|site\.json/(run|salt)|meta/history|sites/.*|run\.lock"
+# Names and keys that are drawn anew in each run, whatever the data, digests of them,
+# and the day.
+RANDOM = (
+    r"runs/name/date|site\.json/(run|salt|coordinator)|meta/history|sites/.*|run\.lock"
+)
 # These restate the messages, which are compared themselves, in the order of arrival.
 RESTATED = r"events\.jsonl/.*|audit\.jsonl/\d+/(?!text|names).*|site\.json/bytes"
 UNDER_THE_NOISE = re.compile(r"(.*/)?weights/.*|sent/.*/arrays/\d+")
