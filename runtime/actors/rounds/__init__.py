@@ -14,4 +14,5 @@ has these steps:
 4. Each member reports its losses, and the coordinator starts the next round.
 
 `witnesses.py` keeps a faulty member from forging the state that a new member adopts.
+`direct.py` lets the posts of stages bypass the coordinator.
 """

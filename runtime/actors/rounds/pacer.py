@@ -186,13 +186,13 @@ class Pacer:
                     replies.append((member, protocol.Regroup(given)))
         return replies
 
-    def count_post(self, post: protocol.Post) -> None:
-        """Adds a post's bytes to those of the next step, as posts are not logged."""
+    def count_post(self, sender: int, recipient: int, num_bytes: int) -> None:
+        """Adds posted bytes to those of the next step, as posts are not logged."""
         size = self._config.num_stages
-        is_across = post.to[0] // size != post.sender // size
+        is_across = recipient // size != sender // size
         axis = self._config.axes[0 if is_across else -1]
-        self._by_axis[axis] += post.num_bytes
-        self._by_host[f"site {post.sender}"] += post.num_bytes
+        self._by_axis[axis] += num_bytes
+        self._by_host[f"site {sender}"] += num_bytes
 
     def _log_steps(self) -> None:
         """Logs each step of which all teams that take it have sent their reports."""

@@ -166,6 +166,8 @@ class Instruct(Message):
             `federation/masks/keys.py` checks them.
         generation: For a team of several hosts, the number that its posts carry.
         memo: In a served run, any news of the record; see `federation/memo.py`.
+        members: In a launched pipeline, the first instruction of a generation has the
+            id of each host's member, by the host's number. Direct routes lead there.
     """
 
     instruction: Instruction
@@ -174,6 +176,7 @@ class Instruct(Message):
     keys: Any = None
     generation: int | None = None
     memo: dict[str, Any] | None = None
+    members: dict[str, int] | None = None
 
 
 class Train(Instruct, kind="train"):
@@ -214,12 +217,15 @@ class Done(Message, kind="done"):
         converged: Whether a model that learns by sums is done. Other models have None.
         arrays: The member's replica, if the instruction has asked for it.
         metrics: Each step's value of those `NORM_METRICS` that the member reports.
+        posted: The bytes of the numbered posts that a host has sent since its last
+            report, by the recipient's number. The coordinator may not have seen them.
     """
 
     losses: list[float]
     converged: bool | None = None
     arrays: Sequence[Array] = ()
     metrics: dict[str, list[float]] = field(default_factory=dict)
+    posted: dict[str, int] | None = None
 
 
 class ShareState(Message, kind="give"):
@@ -261,6 +267,8 @@ class Post(Message, kind="post"):
         topic: What the message is about, such as `activations`.
         text: The content, if it is not in `arrays`.
         generation: That of the sender's team.
+        serials: If the post may take a direct route, its number for each host in `to`;
+            see `direct.py`.
     """
 
     is_logged = False  # Posts are too many to log, and decide nothing.
@@ -271,6 +279,7 @@ class Post(Message, kind="post"):
     arrays: Sequence[Array] = ()
     text: str | None = None
     generation: int = 0
+    serials: tuple[int, ...] | None = None
 
 
 FROM_MEMBER = index_kinds(Contribute, Done, ShareState, AskForHost, Passed, Post)

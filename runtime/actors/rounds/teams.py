@@ -112,6 +112,10 @@ class Teams:
             return self._break_up(member, now) + self._enlist(member, message, now)
         if isinstance(message, Measured):  # It is true even after a rollback.
             return self._divide(self._rounds.receive(member, message, now))
+        if self._pacer and isinstance(message, protocol.Done) and message.posted:
+            for host in range(self._roster.num_ranks):
+                if num_bytes := message.posted.get(str(host)):
+                    self._pacer.count_post(self._roster[member], host, num_bytes)
         if (team := self._team_of.get(member)) is None:
             return []  # The message was sent before its sender's rollback.
         if isinstance(message, protocol.Post):
@@ -200,8 +204,8 @@ class Teams:
 
     def _relay(self, post: protocol.Post) -> Replies:
         """Passes a post on to those of its recipients that are in its generation."""
-        if self._pacer:
-            self._pacer.count_post(post)
+        if self._pacer and post.serials is None:  # Otherwise its sender counts it.
+            self._pacer.count_post(post.sender, post.to[0], post.num_bytes)
         return [
             (member, post)
             for member, team in self._team_of.items()
@@ -221,6 +225,9 @@ class Teams:
             elif isinstance(reply, protocol.Instruct) and self._size > 1:
                 if team.generation is None:
                     team.generation = self._generation
+                    if not self._config.has_sites:
+                        members = {str(host): x for x, host in self._roster.items()}
+                        reply = replace(reply, members=members)
                 reply = replace(reply, generation=team.generation)
             spans = itertools.pairwise([0, *self._cuts[reply.kind], None])
             for member, span in zip(team.members, spans, strict=True):

@@ -75,6 +75,10 @@ class ReadAheadLink:
         self._inbox = queue.Queue[Message | Exception]()
         threading.Thread(target=self._read, daemon=True, name="read ahead").start()
 
+    def put(self, message: Message) -> None:
+        """Adds a message that has come another way. Any thread may call this."""
+        self._inbox.put(message)
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return not self._inbox.empty()

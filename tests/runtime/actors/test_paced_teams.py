@@ -380,3 +380,15 @@ def test_a_team_that_returns_early_in_a_round_does_not_wait_for_the_next():
     dealt = {member: x.instruction for member, x in pass_step(teams, 2, 3)}
     assert dealt.keys() == {1, 2, 3, 4} and dealt[4].catches_up
     assert (dealt[4].step, dealt[2].shard_ids) == (1, (3, 5, 7, 9, 11, 13))
+
+
+def test_a_post_is_counted_once_whichever_way_it_takes():
+    teams, events = start_two_teams()
+    teams.receive(0, Post(0, (1,), "a", [np.int8(0)]), 0)
+    # Its sender counts a numbered post, even if that has fallen back on the relay.
+    numbered = Post(0, (1,), "a", [np.int16(0)], serials=(0,))
+    assert teams.receive(0, numbered, 0) == [(1, numbered)]
+    teams.receive(0, Done([], posted={"1": 2, "2": 40, "nobody": 7}), 0)
+    for member in (1, 2, 3):
+        teams.receive(member, Done([1.0]), 0)
+    assert events[-1][1]["posted_by"] == {"site 0": 43}

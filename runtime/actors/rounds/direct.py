@@ -1,0 +1,137 @@
+"""Sends posts straight to other hosts, and keeps the coordinator as a second way.
+
+A `DirectLink` lies between a member and its connection to the coordinator. To the code
+above it, all posts still seem to be relayed. Each engine supplies the `Peers` that
+carry them, and puts what arrives from peers among the coordinator's messages.
+
+A post gets a serial number for each recipient, counted by generation and topic. The
+recipient restores that order and drops repetitions. So if a direct route fails, every
+post that may not have arrived can be relayed, and no step is lost.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Protocol
+
+from diamond.runtime.actors.messages import Message, to_typed
+from diamond.runtime.actors.rounds.protocol import (
+    TO_MEMBER,
+    Done,
+    Post,
+    Rollback,
+    Train,
+)
+from diamond.runtime.actors.transports.interface import Link
+
+
+class Peers(Protocol):
+    """One host's direct routes to the others. Neither method may block."""
+
+    def begin(self, train: Train) -> None:
+        """Gets a generation's first instruction. No earlier post is needed any more."""
+
+    def send(self, post: Post) -> bool:
+        """Queues a copy for each recipient, or returns False to have it relayed.
+
+        If a copy may have been lost later on, the post must be sent to the coordinator.
+        """
+
+
+class DirectLink:
+    """A `Link` whose posts take direct routes where there are any.
+
+    Args:
+        link: The connection to the coordinator, which also yields the peers' posts.
+        has_message: Says whether `link` has a message that it can return at once.
+        host: This member's host.
+        peers: Its routes to the other hosts.
+        is_due: Holds a post back while it returns False. A direct post can overtake
+            the instruction that calls for it.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        has_message: Callable[[], bool],
+        host: int,
+        peers: Peers,
+        is_due: Callable[[Post], bool] = lambda post: True,
+    ) -> None:
+        self._link, self._has_arrival = link, has_message
+        self._host = host
+        self._peers = peers
+        self._is_due = is_due
+        self._generation = -1
+        self._is_training = False
+        # These count the generation's posts, by the other host and the topic.
+        self._num_sent = Counter[tuple[int, str]]()
+        self._num_read = Counter[tuple[int, str]]()
+        self._posted = Counter[str]()  # the next `Done.posted`
+        self._held: list[tuple[int, Post]] = []  # each with its serial number
+        self._next: Message | None = None
+
+    def send(self, message: Any) -> None:
+        """Queues a post for its recipients, or another message for the coordinator."""
+        # Hosts wait for each other by text. That must be relayed, so that the reports
+        # of all hosts reach the coordinator before any host tells it to end the run.
+        if isinstance(message, Post) and message.text is None:
+            keys = [(host, message.topic) for host in message.to]
+            message = replace(message, serials=tuple(self._num_sent[x] for x in keys))
+            self._num_sent.update(keys)
+            is_direct = self._peers.send(message)
+            for host in message.to if is_direct else message.to[:1]:
+                self._posted[str(host)] += message.num_bytes
+            if is_direct:
+                return
+        elif message.kind == Done.kind and self._posted:
+            message = replace(message, posted=dict(self._posted))
+            self._posted.clear()
+        self._link.send(message)
+
+    def has_message(self) -> bool:
+        """Returns whether `receive` would return without waiting."""
+        while not self._find_next() and self._has_arrival():
+            self._sort_arrival()
+        return self._next is not None
+
+    def receive(self) -> Message:
+        """Blocks until the coordinator has written, or a post has its turn."""
+        while not (message := self._find_next()):
+            self._sort_arrival()
+        self._next = None
+        if isinstance(message, Rollback):
+            self._is_training = False
+        elif isinstance(message, Train):
+            self._is_training = True
+            if (generation := message.generation or 0) != self._generation:
+                self._generation = generation
+                self._num_sent.clear()
+                self._num_read.clear()
+                self._peers.begin(message)
+        return message
+
+    def _sort_arrival(self) -> None:
+        """Waits for a message. A numbered post is held, and any other comes next."""
+        message = to_typed(self._link.receive(), TO_MEMBER)
+        if not isinstance(message, Post) or message.serials is None:
+            self._next = message
+            return
+        for host, serial in zip(message.to, message.serials, strict=False):
+            if host == self._host:
+                self._held.append((serial, replace(message, serials=None)))
+
+    def _find_next(self) -> Message | None:
+        """Returns the next message, if it has come, and drops the outdated posts."""
+        held, self._held = self._held, []
+        for serial, post in held:
+            key = post.sender, post.topic
+            place = post.generation, serial
+            turn = self._generation, self._num_read[key]
+            may_go = self._is_training and not self._next and place == turn
+            if may_go and self._is_due(post):
+                self._next = post
+                self._num_read[key] += 1
+            elif place >= turn:
+                self._held.append((serial, post))
+        return self._next
