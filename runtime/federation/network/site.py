@@ -349,9 +349,12 @@ class Connection:
         """Whether a large message has begun to cross, and has not done so in full."""
         return self._stream.transfers.is_under_way
 
-    def send(self, message: Message) -> None:
-        """Queues a message without blocking, or drops it if the connection is lost."""
-        self._stream.send(message)
+    def send(self, message: Message, prelude: Iterable[None] = ()) -> None:
+        """Queues a message without blocking, or drops it if the connection is lost.
+
+        `prelude` runs as `Stream.send` describes, and `receive` raises its error.
+        """
+        self._stream.send(message, prelude)
 
     def estimate_sent_bytes(self, message: Message) -> int:
         """Returns the most that sending a message once adds to `num_sent_bytes`."""

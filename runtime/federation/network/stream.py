@@ -11,10 +11,11 @@ nothing. A stream that is held (`hold.py`) waits for that call without any limit
 """
 
 import collections
+import itertools
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from diamond.runtime.actors.messages import MalformedError, Message
@@ -164,10 +165,14 @@ class Stream:
             for thread in self._threads:
                 thread.start()
 
-    def send(self, message: Message) -> None:
-        """Queues a message, or drops it if the stream is over."""
+    def send(self, message: Message, prelude: Iterable[None] = ()) -> None:
+        """Queues a message, or drops it if the stream is over.
+
+        The writing thread runs through `prelude` before the message's first byte, and
+        may send a heartbeat after each item. An error in it ends the stream.
+        """
         # The message is encoded on this thread, so that an error reaches the caller.
-        self._queue(self.transfers.encode(message))
+        self._queue(self.transfers.encode(message), prelude)
 
     def expect(self, kind: str, name: str) -> None:
         """Has the peer's next message of a kind complete the spool's file `name`.
@@ -176,10 +181,11 @@ class Stream:
         """
         self._queue(self.transfers.expect(kind, name))
 
-    def _queue(self, buffers: Buffers) -> None:
+    def _queue(self, buffers: Buffers, prelude: Iterable[None] = ()) -> None:
+        pauses = (b"" for _ in prelude)
         with self._changed:
             if self.ending is None and not self._is_closing:
-                self._outbox.append(self._sent.cut(buffers))
+                self._outbox.append(itertools.chain(pauses, self._sent.cut(buffers)))
                 self._changed.notify_all()
 
     def mark_read(self) -> None:
@@ -300,11 +306,11 @@ class Stream:
             # wait.
             frame = next(frames, None)
             with self._changed:
-                if frame is not None:
+                if frame:
                     is_last = self.transfers.num_sent > num_sent
                     self._sent.add(frame, is_of_transfer=is_last)
                     return frame
-                if self._outbox:  # The end of the stream empties it.
+                if frame is None and self._outbox:  # The end of the stream empties it.
                     self._outbox.popleft()
 
     def _make_beat(self) -> bytes:

@@ -12,6 +12,8 @@ a line, that line's message was thus never sent.
 
 import contextlib
 import hashlib
+import threading
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,9 @@ AGREED, SENT = "agreed", "sent"
 # power cut. The lines for other messages are not, since every round would then wait for
 # the disk.
 _DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.Model.kind, Saved.kind)
+_PIECE_BYTES = (
+    2**24
+)  # Hashing this much delays a heartbeat by under a tenth of a second.
 
 
 class AuditLog:
@@ -36,6 +41,7 @@ class AuditLog:
         self, run_dir: Path, address: str, stack: contextlib.ExitStack
     ) -> None:
         self._run_dir, self._address = run_dir, address
+        self._lock = threading.Lock()
         self._problem = f"nothing may leave, as {run_dir / AUDIT_FILE} cannot be used"
         with wrap_os_errors(self._problem, RunError):
             self._log = stack.enter_context(EventLog(run_dir, AUDIT_FILE))
@@ -52,16 +58,22 @@ class AuditLog:
 
     def add_message(self, message: Message) -> None:
         """Records a message that is about to leave."""
+        list(self.record(message))
+
+    def record(self, message: Message) -> Generator[None, None, None]:
+        """Does the same on the thread that iterates, and pauses after each piece."""
         digest, buffers = hashlib.sha256(), encode_message(message)
         for buffer in buffers:
-            digest.update(buffer)
+            for start in range(0, len(buffer), _PIECE_BYTES):
+                digest.update(buffer[start : start + _PIECE_BYTES])
+                yield
         kind = "ready" if isinstance(message, Ready) else message.kind
         size = sum(map(len, buffers))
         fields = {"kind": kind, "bytes": size, "sha256": digest.hexdigest()}
         self._write(SENT, fields, is_durable=kind in _DURABLE_KINDS)
 
     def _write(self, event: str, fields: Event, *, is_durable: bool) -> None:
-        with wrap_os_errors(self._problem, RunError):
+        with self._lock, wrap_os_errors(self._problem, RunError):
             self._log.write(event, {**fields, "to": self._address})
             if is_durable:
                 self._log.sync()

@@ -4,17 +4,22 @@ A message's bytes are recorded on disk before it is sent, so a crash cannot leav
 message uncounted. `MeteredLink` wraps the connection itself, so it is the last to see
 an outgoing message and the first to see an incoming one. It therefore also writes the
 audit log, and decodes the coordinator's messages for the rest of the site's code.
+
+The thread that sends posts and updates also drives the device, which would be idle
+while they are hashed. The connection's own thread therefore logs them, just before they
+leave. They wait in the connection's queue as any message does, and are not copied.
 """
 
 import contextlib
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from inspect import GEN_CLOSED, getgeneratorstate
 from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Array, Message, RawMessage
-from diamond.runtime.actors.rounds.protocol import Train
+from diamond.runtime.actors.rounds.protocol import Contribute, Post, Train
 from diamond.runtime.federation.memo import keep_news
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.parcel_protocol import ParcelPiece
@@ -82,6 +87,8 @@ class MeteredLink:
         self._earlier_bytes = meter.num_bytes
         self._memo: dict[str, Any] = {}
         self._lock = threading.Lock()
+        # This writes the latest line that has been left to the connection's thread.
+        self._line: Generator[None, None, None] | None = None
 
     @property
     def num_bytes(self) -> int:
@@ -89,13 +96,23 @@ class MeteredLink:
         return self._earlier_bytes + self._connection.num_sent_bytes
 
     def send(self, message: Message) -> None:
-        """Queues a message from any thread, or raises `QuotaError`."""
+        """Queues a message from any thread, or raises `QuotaError`.
+
+        If it cannot be logged, it stays here, and this or `receive` raises `RunError`.
+        """
         with self._lock:
             so_far = max(self._meter.num_bytes, self.num_bytes)
             self._meter.reserve(so_far + self._connection.estimate_sent_bytes(message))
-            if not isinstance(message, ParcelPiece):  # `log_block` has covered it.
+            # No line may overtake another, so that the log has the order of the wire.
+            is_behind = self._line and getgeneratorstate(self._line) != GEN_CLOSED
+            if isinstance(message, ParcelPiece):  # `log_block` has covered it.
+                self._connection.send(message)
+            elif is_behind or isinstance(message, Post | Contribute):
+                self._line = self._audit.record(message)
+                self._connection.send(message, self._line)
+            else:
                 self._audit.add_message(message)
-            self._connection.send(message)
+                self._connection.send(message)
 
     def log_block(self, kind: str, block: Array) -> None:
         """Logs bytes that are about to leave in many pieces, as if in one message."""

@@ -19,10 +19,10 @@ def kinds(monkeypatch):
     """The kinds that were sent, each with the keys that are pinned, in their order."""
     headers, kinds, send = [], set(), Stream.send
 
-    def record(stream, message):
+    def record(stream, message, *prelude):
         headers.append(json.loads(bytes(encode_message(message)[0][4:]))[0])
         kinds.add(message.kind)
-        send(stream, message)
+        send(stream, message, *prelude)
 
     monkeypatch.setattr(Stream, "send", record)
     yield kinds
