@@ -67,6 +67,18 @@ import jax
 import jax.numpy as jnp
 
 
+class Origin(NamedTuple):
+    """What the encoder at the end of a segment needs to know of that segment's start.
+
+    Attributes:
+        wide: What it subtracts from its input, which is a_s, or x_s if it is gated.
+        narrow: What a gated one adds to its output, which is z_(s-1).
+    """
+
+    wide: jax.Array
+    narrow: jax.Array | None = None
+
+
 class Bottlenecks(NamedTuple):
     """The boundaries of a model, as the pure functions that pipeline stages call.
 
@@ -79,32 +91,43 @@ class Bottlenecks(NamedTuple):
         width: The number of values of a token that pass a boundary.
         every: The number of blocks in a segment.
         num_segments: The number of segments, which is one more than that of boundaries.
+        is_gated: Whether the boundaries are gated.
         layers: The names of the layers outside the blocks that the two functions read.
-        encode: `(params, boundary_index, y - anchor) -> z`.
-        decode: `(params, boundary_index, z, batch) -> (x, anchor)`.
+        encode: `(params, boundary_index, y, origin, batch) -> z`.
+        decode: `(params, boundary_index, z, batch) -> (x, origin)`.
     """
 
     width: int
     every: int
     num_segments: int
+    is_gated: bool
     layers: tuple[str, ...]
-    encode: Callable[[Any, jax.Array, jax.Array], jax.Array]
-    decode: Callable[[Any, jax.Array, jax.Array, Any], tuple[jax.Array, jax.Array]]
+    encode: Callable[[Any, jax.Array, jax.Array, Origin, Any], jax.Array]
+    decode: Callable[[Any, jax.Array, jax.Array, Any], tuple[jax.Array, Origin]]
+
+    def make_first_origin(self, embedded: jax.Array) -> Origin:
+        """Returns the origin of the first segment, which has received nothing."""
+        nothing = jnp.zeros_like(embedded[..., : self.width])
+        return Origin(embedded, nothing if self.is_gated else None)
 
     def enter_segment(
         self, params: Any, segment: jax.Array, x: jax.Array, batch: Any
-    ) -> tuple[jax.Array, jax.Array]:
-        """Returns the input of a segment's first block, and the segment's anchor."""
-        index, is_first = jnp.maximum(segment - 1, 0), segment == 0
-        decoded, anchor = self.decode(params, index, x[..., : self.width], batch)
-        return jnp.where(is_first, x, decoded), jnp.where(is_first, x, anchor)
+    ) -> tuple[jax.Array, Origin]:
+        """Returns the input of a segment's first block, and the segment's origin."""
+        index = jnp.maximum(segment - 1, 0)
+        x, origin = jax.tree.map(
+            lambda first, later: jnp.where(segment == 0, first, later),
+            (x, self.make_first_origin(x)),
+            self.decode(params, index, x[..., : self.width], batch),
+        )
+        return x, origin
 
     def leave_segment(
-        self, params: Any, segment: jax.Array, y: jax.Array, anchor: jax.Array
+        self, params: Any, segment: jax.Array, y: jax.Array, origin: Origin, batch: Any
     ) -> jax.Array:
         """Returns what a segment passes on, given the output `y` of its last block."""
         last = self.num_segments - 1
-        z = self.encode(params, jnp.minimum(segment, last - 1), y - anchor)
+        z = self.encode(params, jnp.minimum(segment, last - 1), y, origin, batch)
         return jnp.where(segment == last, y, pad_channels(z, y.shape[-1]))
 
 

@@ -151,6 +151,11 @@ class Bottleneck(Term):
 
     width: int = arg("values of a token that pass a boundary", minimum=1)
     every: int = arg("blocks between two boundaries", default=1, minimum=1)
+    gated: bool = arg(
+        "let each token gate both ends of a boundary, which saves steps under `muon`",
+        default=False,
+        cites=((True, "janson2026learned"), (True, "aboudib2026resbm")),
+    )
 
 
 @record

@@ -7,23 +7,25 @@ parallelism every device has the whole residual stream, and computes the same bo
 """
 
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from diamond.compiler.parallelism.bottleneck import pad_channels
+from diamond.compiler.parallelism.bottleneck import Origin
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models.layers import make_normal_param
+from diamond.runtime.models.layers import make_constant_param, make_normal_param
 
 # All boundaries together add at most this percentage to the model's parameters.
-MAX_ADDED_PERCENT = 3
+MAX_ADDED_PERCENT, MAX_GATED_PERCENT = 3, 5
 # However small the model is, each byte has an anchor of its own.
 MIN_ANCHOR_ROWS = 256
+# Adam and Muon move a parameter by their rate, whatever the size of its gradient. These
+# factors thus let the gates learn faster than the blocks, and the projections slower.
+GATE_SCALE, PROJECTION_SCALE = 4, 0.1
 
 
 def count_boundaries(config: Transformer) -> int:
@@ -51,8 +53,10 @@ def count_anchor_rows(config: Transformer, vocab_size: int) -> int:
     hidden_size = round(config.width * config.expansion)
     mlp = hidden_size * (3 if config.mlp == "swiglu" else 2)
     total = vocab_size * (1 if config.tied else 2) + config.layers * (attention + mlp)
-    budget = total * MAX_ADDED_PERCENT // (100 * max(count_boundaries(config), 1))
-    return min(vocab_size, max(budget - 2 * config.boundary.width, MIN_ANCHOR_ROWS))
+    percent = MAX_GATED_PERCENT if config.boundary.gated else MAX_ADDED_PERCENT
+    budget = total * percent // (100 * max(count_boundaries(config), 1))
+    rows = (budget - 2 * config.boundary.width) // (3 if config.boundary.gated else 1)
+    return min(vocab_size, max(rows, MIN_ANCHOR_ROWS))
 
 
 # Each boundary takes one of these, and a model may be constructed in several traces.
@@ -65,8 +69,36 @@ def _draw_bases(count: int, width: int, narrow_width: int) -> np.ndarray:
     return np.asarray(np.linalg.qr(normal)[0], np.float32)
 
 
+def make_cosine_basis(width: int, narrow_width: int) -> np.ndarray:
+    """Returns the matrix with orthonormal columns from which gated boundaries start.
+
+    Stored weights are differences from it, so the formula must never change. Like a
+    random basis, it spreads each column over all channels, which the gates need to
+    have a choice.
+
+    Example:
+        >>> basis = make_cosine_basis(50, 7)
+        >>> np.allclose(basis.T @ basis, np.eye(7))
+        True
+    """
+    # The columns are those of a DCT-IV. Evenly spaced frequencies would repeat rows.
+    columns, spacing = np.arange(narrow_width), width // narrow_width
+    frequencies = spacing * columns + columns**2 % spacing
+    angles = np.pi / width * np.outer(np.arange(width) + 0.5, frequencies + 0.5)
+    basis: np.ndarray = (2 / width) ** 0.5 * np.cos(angles)
+    return basis
+
+
+class TokenRows(NamedTuple):
+    """What a boundary's tables have for a batch, each `[examples, tokens, width]`."""
+
+    anchors: jax.Array
+    encoder_gates: jax.Array | None = None
+    decoder_gates: jax.Array | None = None
+
+
 class Boundary(nnx.Module):
-    """The encoder, decoder and anchors of one bottleneck.
+    """The encoder, decoder and tables of one bottleneck.
 
     Args:
         config: Architecture hyperparameters, with a `boundary`.
@@ -80,98 +112,61 @@ class Boundary(nnx.Module):
     ) -> None:
         assert config.boundary is not None
         self.vocab_size = vocab_size
-        shape = count_boundaries(config), config.width, config.boundary.width
-        encoder = jnp.array(_draw_bases(*shape)[index])
+        self.narrow_width = config.boundary.width
+        self.is_gated = config.boundary.gated
+        num_rows = count_anchor_rows(config, vocab_size)
+        table_shape, dims = (num_rows, config.width), ("entries", "embed")
+        is_hashed = num_rows < vocab_size  # Two rows are then added.
+        std = std / 2**0.5 if is_hashed else std
+        self.anchors = make_normal_param(table_shape, std, dims)
+        shape = config.width, self.narrow_width
+        if self.is_gated:
+            self.encoder_gates = make_constant_param(table_shape, 0.0, dims)
+            self.decoder_gates = make_constant_param(table_shape, 0.0, dims)
+            encoder = jnp.zeros(shape, jnp.float32)
+        else:
+            encoder = jnp.array(_draw_bases(count_boundaries(config), *shape)[index])
         self.encoder = nnx.Param(encoder, dims=("embed", "narrow"))
         self.decoder = nnx.Param(encoder.T, dims=("narrow", "embed"))
-        num_rows = count_anchor_rows(config, vocab_size)
-        self.anchors = make_normal_param(
-            (num_rows, config.width),
-            std if num_rows == vocab_size else std / 2**0.5,  # Two rows are added.
-            ("entries", "embed"),
-        )
 
-    def encode(self, added: jax.Array) -> jax.Array:
-        """Narrows what the blocks before this boundary have added to their anchor."""
-        return _multiply(added, self.encoder[...])
+    def look_up(self, tokens: jax.Array) -> TokenRows:
+        """Returns the tokens' anchors, and any factors by which they gate."""
+        rows = [self._read_table(self.anchors[...], tokens)]
+        if self.is_gated:
+            for table in self.encoder_gates, self.decoder_gates:
+                rows.append(1 + GATE_SCALE * self._read_table(table[...], tokens))
+        return TokenRows(*(x.astype(self.anchors.dtype) for x in rows))
 
-    def decode(self, z: jax.Array) -> jax.Array:
-        """Widens the narrow tensor. The caller adds the anchor."""
-        return _multiply(z, self.decoder[...])
+    def encode(self, y: jax.Array, origin: Origin, rows: TokenRows) -> jax.Array:
+        """Returns the narrow tensor, given the output `y` of a segment's last block."""
+        if origin.narrow is None:
+            return _multiply(y - origin.wide, self.encoder[...])
+        added = (y - origin.wide) * rows.encoder_gates
+        return origin.narrow + _multiply(added, _add_basis(self.encoder[...]))
 
-    def look_up(self, tokens: jax.Array) -> jax.Array:
-        """Returns the tokens' anchors for the blocks after this boundary."""
+    def decode(self, z: jax.Array, rows: TokenRows) -> tuple[jax.Array, Origin]:
+        """Returns the input of the next segment's first block, and its origin."""
+        if rows.decoder_gates is None:
+            return rows.anchors + _multiply(z, self.decoder[...]), Origin(rows.anchors)
+        decoded = _multiply(z, _add_basis(self.decoder[...].T).T)
+        x = rows.anchors + decoded * rows.decoder_gates
+        return x, Origin(x, z)
+
+    def _read_table(self, table: jax.Array, tokens: jax.Array) -> jax.Array:
+        """Returns each token's own row, or else the sum of two that it shares."""
         # A row's gradient sums over all occurrences of its tokens, which needs fp32.
-        table, tokens = widen_to_fp32(self.anchors[...]), tokens.astype(jnp.int32)
+        table, tokens = widen_to_fp32(table), tokens.astype(jnp.int32)
         if len(table) == self.vocab_size:
-            return table[tokens].astype(self.anchors.dtype)
+            return table[tokens]
         m = (len(table) + 1) // 2
-        rows = jnp.stack([tokens % m, m + tokens % (m - 1)])
-        return table[rows].sum(axis=0).astype(self.anchors.dtype)
+        return table[jnp.stack([tokens % m, m + tokens % (m - 1)])].sum(axis=0)
 
 
-def apply_chosen(
-    function: Callable[[Any], jax.Array], options: Sequence[Any], index: Any
-) -> jax.Array:
-    """Returns `function(options[index])`, for an index that may be traced.
-
-    With a plain index, the other options are not read, so they need not be present.
-    """
-    if isinstance(index, int):
-        return function(options[index])
-    branches = [functools.partial(function, option) for option in options]
-    chosen: jax.Array = jax.lax.switch(index, branches)
-    return chosen
-
-
-def wrap_block(
-    boundaries: Sequence[Boundary],
-    every: int,
-    anchors: Sequence[jax.Array],
-    index: Any,
-    apply_block: Callable[..., Any],
-    x: Any,
-) -> Any:
-    """Applies a block, with the decoder before it or the encoder after it, if any.
-
-    Between two segments, the narrow tensor is padded with zeros, so that all blocks of
-    a loop have inputs and outputs of one shape.
-
-    Args:
-        boundaries: All boundaries of the model.
-        every: The number of blocks in a segment.
-        anchors: Those of each segment, `[examples, tokens, width]`.
-        index: The block's index in the model, which may be traced.
-        apply_block: The block, as a function of `x`.
-        x: The activations, or a tuple that begins with them.
-    """
-    segment, offset = index // every, index % every
-    width, narrow_width = boundaries[0].encoder.shape
-
-    def get_anchor() -> jax.Array:
-        return apply_chosen(lambda anchor: anchor, anchors, segment)
-
-    def enter(x: jax.Array) -> jax.Array:
-        z = x[..., :narrow_width]
-        decoded = apply_chosen(lambda each: each.decode(z), boundaries, segment - 1)
-        return get_anchor() + decoded
-
-    def leave(y: jax.Array) -> jax.Array:
-        added = y - get_anchor()
-        z = apply_chosen(lambda each: each.encode(added), boundaries, segment)
-        return pad_channels(z, width)
-
-    y = apply_block(_apply_if((offset == 0) & (segment > 0), enter, x))
-    return _apply_if((offset == every - 1) & (segment < len(boundaries)), leave, y)
-
-
-def _apply_if(condition: Any, function: Callable[..., jax.Array], x: Any) -> Any:
-    """Applies `function` to the activations in `x`, under a static or traced flag."""
-    if isinstance(x, tuple):  # A mixture's routing statistics follow its activations.
-        return _apply_if(condition, function, x[0]), *x[1:]
-    if isinstance(condition, bool):
-        return function(x) if condition else x
-    return jax.lax.cond(condition, function, lambda x: x, x)
+def _add_basis(learned: jax.Array) -> jax.Array:
+    """Returns a gated boundary's projection, `[width, narrow_width]`."""
+    change = PROJECTION_SCALE * widen_to_fp32(learned)
+    basis = make_cosine_basis(*learned.shape).astype(change.dtype)
+    return (change + basis).astype(learned.dtype)
 
 
 def _multiply(x: jax.Array, matrix: jax.Array) -> jax.Array:

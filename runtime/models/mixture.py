@@ -34,7 +34,6 @@ from diamond.compiler.plan import EXPERT_DIM
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.queries.experts import may_drop_tokens, normalizes_top_k
-from diamond.runtime.models.blocks import apply_blocks
 from diamond.runtime.models.expert_layers import ExpertDense, Multiply, apply_kernels
 from diamond.runtime.models.layers import Dense, make_normal_param, read_kernel
 from diamond.runtime.models.transformer import (
@@ -260,9 +259,7 @@ class MixtureModule(TransformerModule):
         # Made of the tokens, they enter a block under `vmap` as they leave it.
         blank = jnp.tile(0 * tokens[:, :1], len(self.blocks))
         blank = widen_to_fp32(blank.astype(x.dtype))
-        carry = x, RoutingStats(blank, blank)
-        wrap = self.make_block_wrapper(tokens, x)
-        x, stats = apply_blocks(self, self.blocks, call, carry, self.remat, wrap)
+        x, stats = self.pass_blocks(tokens, call, (x, RoutingStats(blank, blank)))
         return x, RoutingStats(stats.imbalance[0].mean(), stats.dropped.mean(axis=1))
 
 

@@ -26,8 +26,8 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
-from diamond.runtime.models.blocks import BlockWrapper, apply_blocks
-from diamond.runtime.models.boundaries import Boundary, count_boundaries, wrap_block
+from diamond.runtime.models.blocks import BlockCall, apply_blocks
+from diamond.runtime.models.boundaries import Boundary, TokenRows, count_boundaries
 from diamond.runtime.models.factored_logits import (
     FactoredLogits,
     FrozenLogits,
@@ -42,6 +42,7 @@ from diamond.runtime.models.layers import (
     make_head,
     make_normal_param,
 )
+from diamond.runtime.models.segments import Segments
 
 # Initial scale of a tied embedding, as in GPT-2. The untied scale of 1 would give far
 # too large logits.
@@ -215,9 +216,10 @@ class TransformerModule(nnx.Module):
         x = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
         return apply_dropout(self.drop, self._add_positions(x), self.sequence_group)
 
-    def embed_anchors(self, boundary: Boundary, tokens: jax.Array) -> jax.Array:
-        """Like `embed_tokens`, for the blocks that follow a bottleneck."""
-        return self._add_positions(boundary.look_up(tokens))
+    def look_up_rows(self, boundary: Boundary, tokens: jax.Array) -> TokenRows:
+        """Returns a bottleneck's rows, with any positions added to the anchors."""
+        rows = boundary.look_up(tokens)
+        return rows._replace(anchors=self._add_positions(rows.anchors))
 
     def _add_positions(self, x: jax.Array) -> jax.Array:
         if self.places is None:
@@ -228,22 +230,21 @@ class TransformerModule(nnx.Module):
         positions = self.places[: num_local_tokens * group.size]
         return add_in_fp32(x, group.select_local(positions))
 
-    def make_block_wrapper(
-        self, tokens: jax.Array, embedded: jax.Array
-    ) -> BlockWrapper:
-        """Returns what applies a block together with any bottlenecks next to it.
+    def pass_blocks(self, tokens: jax.Array, call: BlockCall, x: Any) -> Any:
+        """Applies all blocks, and any bottlenecks between them.
 
         Args:
             tokens: Token ids, `[examples, tokens]`.
-            embedded: The input of the first block, which is the first segment's anchor.
+            call: Applies one block to a value like `x`.
+            x: The tokens' embedding, or a tuple that begins with it.
         """
+        apply = functools.partial(apply_blocks, self, self.blocks, call)
         if self.boundaries is None:
-            return lambda index, apply_block, x: apply_block(x)
-        # All anchors are looked up at once. A lookup within a loop over blocks would
-        # add a gradient as large as all tables in each iteration.
-        boundaries = list(self.boundaries)
-        anchors = [embedded, *(self.embed_anchors(each, tokens) for each in boundaries)]
-        return functools.partial(wrap_block, boundaries, self.segment_size, anchors)
+            return apply(x, self.remat)
+        rows = [(each, self.look_up_rows(each, tokens)) for each in self.boundaries]
+        segments = Segments(self.segment_size, jax.tree.leaves(x)[0], rows)
+        y = apply(segments.open_stream(x), self.remat, segments.wrap_block)
+        return segments.close_stream(y)
 
     def compute_logits(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to `[examples, tokens, local_vocab]`."""
@@ -304,5 +305,4 @@ class TransformerModule(nnx.Module):
         def call(block: Any, x: jax.Array) -> Any:
             return block(x, document_ids)
 
-        wrap = self.make_block_wrapper(tokens, x)
-        return apply_blocks(self, self.blocks, call, x, self.remat, wrap)
+        return self.pass_blocks(tokens, call, x)

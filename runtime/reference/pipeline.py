@@ -151,15 +151,16 @@ def _compute_loss(
         end_vars, block_vars = _drop_blocks(variables), variables.get(_BLOCKS, {})
 
     x, end_vars = parts.embed(ends, end_vars, batch)
-    necks, anchor = parts.bottlenecks, x
+    necks = parts.bottlenecks
+    origin = necks and necks.make_first_origin(x)
     aux_losses, new_vars = [], {}
     for depth, (first_row, offset) in enumerate(places):
         is_cut = first_row > 0 and offset == 0
         if necks and depth > 0 and depth % necks.every == 0:
             # Only the narrow tensor crosses, and a bottleneck within a chunk is exact.
             index = np.int32(depth // necks.every - 1)
-            z = necks.encode(ends, index, x - anchor)
-            x, anchor = necks.decode(ends, index, cross(z) if is_cut else z, batch)
+            z = necks.encode(ends, index, x, origin, batch)
+            x, origin = necks.decode(ends, index, cross(z) if is_cut else z, batch)
         elif is_cut:
             x = cross(x)
         row = first_row + offset

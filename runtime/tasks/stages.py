@@ -29,8 +29,9 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_factor
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models import FunctionalModule, ModuleFactory, functionalize
-from diamond.runtime.models.boundaries import apply_chosen, count_boundaries
+from diamond.runtime.models.boundaries import Boundary, count_boundaries
 from diamond.runtime.models.functional import select_submodule
+from diamond.runtime.models.segments import apply_chosen
 from diamond.runtime.models.transformer import find_documents
 from diamond.runtime.tasks.loss_probe import compute_loss_from_outputs, find_model_call
 from diamond.runtime.tasks.objective import Objective
@@ -128,23 +129,28 @@ def make_bottlenecks(
         return None
     loss, casts = objective.loss(axes), objective.casts
 
-    def encode(params: Params, index: jax.Array, added: jax.Array) -> Any:
-        boundaries = ends.merge(casts.params(params)).boundaries
-        return apply_chosen(lambda each: each.encode(added), boundaries, index)
-
-    def decode(params: Params, index: jax.Array, z: jax.Array, batch: Batch) -> Any:
+    def call(method: Any, params: Params, index: jax.Array, *arguments: Any) -> Any:
+        """Calls a method of one boundary, with its rows in place of the batch."""
+        *inputs, batch = arguments
         module = ends.merge(casts.params(params))
-        call = find_model_call(loss, casts.batch(batch))
-        tokens, boundaries = objective.select_tokens(call, axes), module.boundaries
-        embed = functools.partial(module.embed_anchors, tokens=tokens)
-        anchor = apply_chosen(embed, boundaries, index)
-        decoded = apply_chosen(lambda each: each.decode(z), boundaries, index)
-        return anchor + decoded, anchor
+        tokens = objective.select_tokens(
+            find_model_call(loss, casts.batch(batch)), axes
+        )
+        return apply_chosen(
+            lambda each: method(each, *inputs, module.look_up_rows(each, tokens)),
+            module.boundaries,
+            index,
+        )
 
-    layers = tuple(name for name in ("boundaries", "places") if name in ends.dims)
-    width, every = config.boundary.width, config.boundary.every
-    num_segments = count_boundaries(config) + 1
-    return Bottlenecks(width, every, num_segments, layers, encode, decode)
+    return Bottlenecks(
+        width=config.boundary.width,
+        every=config.boundary.every,
+        num_segments=count_boundaries(config) + 1,
+        is_gated=config.boundary.gated,
+        layers=tuple(name for name in ("boundaries", "places") if name in ends.dims),
+        encode=functools.partial(call, Boundary.encode),
+        decode=functools.partial(call, Boundary.decode),
+    )
 
 
 def split_transformer(

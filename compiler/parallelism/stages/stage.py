@@ -383,16 +383,17 @@ class Stage:
             starts = range(0, num_rows, necks.every)
             segments = [jnp.int32(first + start) // necks.every for start in starts]
 
-        def apply_block(row: int, block: Any, own: Any, x: Any, anchor: Any) -> Any:
+        def apply_block(row: int, block: Any, own: Any, x: Any, origin: Any) -> Any:
             """Applies a block, together with any bottleneck before or after it."""
             if necks and row % necks.every == 0:
                 segment = segments[row // necks.every]
-                x, anchor = necks.enter_segment(ends, segment, x, batch)
+                x, origin = necks.enter_segment(ends, segment, x, batch)
             place = BlockPlace(first + row, self.variables.ends)
             (x, aux_loss), own = self.parts.block(block, own, x, batch, place)
             if necks and (row + 1) % necks.every == 0:
-                x = necks.leave_segment(ends, segments[row // necks.every], x, anchor)
-            return aux_loss, own, x, anchor
+                segment = segments[row // necks.every]
+                x = necks.leave_segment(ends, segment, x, origin, batch)
+            return aux_loss, own, x, origin
 
         def skip(block: Any, *unchanged: Any) -> Any:
             # The first row's auxiliary loss shows the type. In a stage without blocks,
@@ -401,7 +402,7 @@ class Stage:
             like, *_ = aux_losses or jax.eval_shape(apply_first, block, *unchanged)
             return jax.tree.map(jnp.zeros_like, like), *unchanged
 
-        anchor = None
+        origin = None
         for row in range(num_rows):
             block, own = jax.tree.map(itemgetter(row), (params.blocks, variables))
             run = functools.partial(apply_block, row)
@@ -410,7 +411,7 @@ class Stage:
                 is_block = jnp.array(has_block)[work.position]
                 labelled = jax.named_scope(name_stages_scope(has_block))(run)
                 run = functools.partial(jax.lax.cond, is_block, labelled, skip)
-            aux_loss, own, x, anchor = run(block, own, x, anchor)
+            aux_loss, own, x, origin = run(block, own, x, origin)
             aux_losses.append(aux_loss)
             new_vars.append(own)
         # `tree.map` passes None through for blocks without an auxiliary loss.

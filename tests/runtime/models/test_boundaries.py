@@ -22,6 +22,7 @@ from diamond.runtime.tasks.muon.matrices import find_matrix, list_dims
 from tests.helpers.islands import fp64 as fp64
 
 MODEL = Transformer(5, 8, 2, 6, expansion=1.0, boundary=Bottleneck(3, every=2))
+GATED = replace(MODEL, boundary=Bottleneck(3, every=2, gated=True))
 TOKENS = np.array([[3, 1, 4, 1, 5, 9]], np.int32)
 LLAMA_8B = Transformer(32, 4096, 32, expansion=3.5, kv_heads=8)
 SMALL = Transformer(8, 1024, 8, mlp="gelu")
@@ -62,6 +63,32 @@ def test_the_model_computes_the_equations(positions):
             for index in blocks:
                 x = module.blocks[index](x)
         return module.compute_logits(x)
+
+    found, expected = jax.jit(lambda p: (model.apply(p, TOKENS), by_hand(p)))(params)
+    np.testing.assert_allclose(found, expected, 0, 1e-10)
+
+
+@pytest.mark.usefixtures("fp64")
+def test_a_gated_model_computes_the_equations():
+    model = build(GATED)
+    params = draw_params(model)
+    # For a width of 8, the frequencies of the three columns are 0, 3 and 4.
+    basis = np.cos(np.pi / 8 * np.outer(np.arange(8) + 0.5, [0.5, 3.5, 4.5])) / 2
+
+    def by_hand(params):
+        module, z = model.merge(params), 0
+        x = y = params["embed"][TOKENS]
+        for s, blocks in enumerate([(0, 1), (2, 3), (4,)]):
+            if s:
+                p = params["boundaries"][str(s - 1)]
+                added = (y - x) * (1 + 4 * p["encoder_gates"][TOKENS])
+                z += added @ (basis + p["encoder"] / 10)
+                decoded = z @ (basis.T + p["decoder"] / 10)
+                decoded *= 1 + 4 * p["decoder_gates"][TOKENS]
+                x = y = p["anchors"][TOKENS] + decoded
+            for index in blocks:
+                y = module.blocks[index](y)
+        return module.compute_logits(y)
 
     found, expected = jax.jit(lambda p: (model.apply(p, TOKENS), by_hand(p)))(params)
     np.testing.assert_allclose(found, expected, 0, 1e-10)
@@ -108,7 +135,7 @@ def test_tokens_that_share_rows_have_different_anchors(vocab_size, rows):
     boundary.anchors = nnx.Param(
         jax.numpy.asarray(np.random.default_rng(0).normal(size=shape), "float32")
     )
-    anchors = jax.jit(lambda x: boundary.look_up(x))(np.arange(vocab_size))
+    anchors = jax.jit(lambda x: boundary.look_up(x).anchors)(np.arange(vocab_size))
     assert len(np.unique(anchors, axis=0)) == vocab_size
 
 

@@ -36,6 +36,13 @@ CASES = {
         "optimizer": "muon(lr = 0.02)",
         "train": "remat = block",
     },
+    "gated": {
+        "layers": 6,
+        "mesh": "stage = 3",
+        "model": "boundary = bottleneck(width = 3, every = 2, gated = true)",
+        "pipeline": ROTATED,
+        "optimizer": "muon(lr = 0.02)",
+    },
     "tied": {
         "layers": 3,
         "mesh": "stage = 3",
