@@ -3,6 +3,10 @@
 A step's message cannot overtake what the network has queued already. So the bytes
 without a receipt, the *window*, grow only while receipts come back nearly as fast as
 the fastest did, and shrink as soon as a queue forms.
+
+Receipts are also late if a machine is short of processor time, and small pieces would
+make that worse. So a piece is never smaller than what the link has lately carried
+within the permitted delay.
 """
 
 import math
@@ -29,15 +33,17 @@ class Pace:
         self._delay = URGENT_DELAY_SECONDS if is_urgent else COPY_DELAY_SECONDS
         self._share = 1.0 if is_urgent else COPY_SHARE
         self._least = self._window = MIN_PIECE_BYTES * (16.0 if is_urgent else 1.0)
+        self._least_piece = MIN_PIECE_BYTES
         self._fastest = math.inf
         self._in_flight = deque[tuple[int, float, int]]()
 
     @property
     def piece_bytes(self) -> int:
         """The size of the next piece, or 0 if a receipt has to come first."""
-        size = max(int(self._window / PIECES_IN_FLIGHT), MIN_PIECE_BYTES)
+        size = max(int(self._window / PIECES_IN_FLIGHT), self._least_piece)
         sizes = [size, *(x for x, _, _ in self._in_flight)]
-        return size * (len(sizes) <= PIECES_IN_FLIGHT and sum(sizes) <= self._window)
+        room = max(self._window, size)
+        return size * (len(sizes) <= PIECES_IN_FLIGHT and sum(sizes) <= room)
 
     def note_sent(self, size: int, now: float, step_bytes: int) -> None:
         """Notes that a piece has left."""
@@ -45,7 +51,13 @@ class Pace:
 
     def note_receipt(self, now: float, step_bytes: int) -> None:
         """Adapts the window to the time that the oldest piece has taken."""
-        _, sent_at, earlier_bytes = self._in_flight.popleft()
+        size, sent_at, earlier_bytes = self._in_flight.popleft()
+        # A link may pass a short burst at any speed, so the size at most doubles.
+        carried = size / max((now - sent_at) / COPY_DELAY_SECONDS, 0.5)
+        # An earlier size fades slowly, unless the link now seems far slower.
+        earlier = min(0.9 * self._least_piece, 5 * carried)
+        least_piece = int(max(carried, earlier, MIN_PIECE_BYTES))
+        self._least_piece = min(least_piece, MAX_PIECE_BYTES)
         self._fastest = min(self._fastest, now - sent_at)
         has_queued = now - sent_at > self._fastest + self._delay
         window = self._window * (0.8 if has_queued else 1.15)

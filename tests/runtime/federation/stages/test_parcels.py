@@ -60,6 +60,26 @@ def test_a_copy_fills_an_idle_link_with_a_short_queue():
     assert np.mean(waits) < 2 * pace.COPY_DELAY_SECONDS
 
 
+def test_a_busy_coordinator_on_a_fast_link_gets_few_large_pieces():
+    window, now = pace.Pace(is_urgent=False), 0.0
+
+    def send(rate, pause):
+        """Returns the size of a piece, whose receipt also waits for a processor."""
+        nonlocal now
+        window.note_sent(size := window.piece_bytes, now, 0)
+        now += pause + size / rate
+        window.note_receipt(now, 0)
+        return size
+
+    sizes = [send(1e8, pause) for pause in [0.003, 0.04, 0.06] * 50]
+    assert np.mean(sizes) > 2**19 and max(sizes) <= wire.MAX_PIECE_BYTES
+    # Once the link is thin, the pieces are soon small enough for it.
+    sizes = [send(1e6, 0.003) for _ in range(5)]
+    assert sizes[-1] / 1e6 < 10 * pace.COPY_DELAY_SECONDS
+    sizes = [send(1e6, 0.003) for _ in range(40)]
+    assert sizes[-1] / 1e6 < 2 * pace.COPY_DELAY_SECONDS
+
+
 def test_a_copy_gets_its_share_of_a_full_link():
     window = pace.Pace(is_urgent=False)
     window.note_sent(window.piece_bytes, 0.0, 0)
