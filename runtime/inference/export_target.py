@@ -33,6 +33,7 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
     list_files,
 )
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.storage.caches.rule import CACHE_DIR
 from diamond.runtime.storage.files import remove_partials
 from diamond.runtime.storage.outputs import check_replaceable
 from diamond.runtime.weights.safetensors import READ_ERRORS, read_metadata
@@ -49,9 +50,7 @@ def check_spares_base(run: TrainedRun, to: Path) -> None:
     name = run.scheme.train.pretrained
     if name is None:
         return
-    # The name is relative to the scheme, which is usually in one of these directories.
-    roots = (Path(), *run.directory.resolve().parents)
-    bases = {(root / name).resolve() for root in roots}
+    bases = {(root / name).resolve() for root in _list_usual_roots(run)}
     is_moved_base = False
     if isinstance(origin := read_origin(run).get("path"), str):
         bases.add(Path(origin))
@@ -171,12 +170,10 @@ def warn_of_changed_base(run: TrainedRun, warn: LogFn) -> None:
     if name is None or not isinstance(origin, str):
         return
     path = Path(origin)
-    # The scheme's folder has the cached digests. It is unknown if the name was a link.
-    root = next((x for x in (path, *path.parents) if x / name == path), None)
     with contextlib.suppress(*_NO_WEIGHTS):  # The base may be on another machine.
         if not (path.is_file() or path.is_dir()):
             return
-        if root:
+        if root := _find_root(run, name, path):
             base = BaseWeights(run.scheme, root, no_log)
             has_changed = bool(find_change(base, read_pin(run.directory)))
         else:
@@ -186,6 +183,22 @@ def warn_of_changed_base(run: TrainedRun, warn: LogFn) -> None:
                 f"{path} no longer has the weights that the adapters were trained on: "
                 "restore those, or export the merged model without `--adapter`"
             )
+
+
+def _list_usual_roots(run: TrainedRun) -> list[Path]:
+    """Returns where a run's scheme usually is, to which `pretrained` is relative."""
+    return [Path.cwd(), *run.directory.resolve().parents]
+
+
+def _find_root(run: TrainedRun, name: str, base: Path) -> Path | None:
+    """Returns a folder from which `name` leads to `base`, if one can be found.
+
+    The scheme's folder has the cached digests, which spare minutes of hashing. It need
+    not be above the base, since the name may be a link or an absolute path.
+    """
+    cached = (x for x in _list_usual_roots(run) if os.path.lexists(x / CACHE_DIR))
+    roots = (*cached, base, *base.parents)
+    return next((x for x in roots if os.path.realpath(x / name) == str(base)), None)
 
 
 def _has_base(run: TrainedRun, path: Path) -> bool:

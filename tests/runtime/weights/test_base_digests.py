@@ -21,6 +21,7 @@ from diamond.runtime.hub.graphs.module import GraphModule
 from diamond.runtime.hub.pretrained import digests, pins
 from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
 from diamond.runtime.hub.pretrained.pretrained_files import ORIGIN_KEY, digest_starts
+from diamond.runtime.inference import export_target
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.model_folders import (
     damage_tensor,
@@ -107,6 +108,24 @@ def test_a_large_file_is_read_again_only_after_a_change(read, tmp_path, monkeypa
         assert read().digests == expected
     damage_tensor(tmp_path / "base", HEAD)
     assert read().find_difference(expected)
+
+
+def test_an_export_finds_the_digests_of_a_linked_base(
+    read, scheme, tmp_path, monkeypatch
+):
+    real = (tmp_path / "base").rename(tmp_path / "download")
+    (tmp_path / "base").symlink_to(real)
+    monkeypatch.setattr(digests, "MAX_UNCACHED_BYTES", 0)
+    monkeypatch.setattr(export_target, "read_origin", lambda _: {"path": str(real)})
+    run, warnings = SimpleNamespace(scheme=scheme, directory=tmp_path / "run"), []
+    run.directory.mkdir()
+    pins.write_pin(run.directory, read().digests)
+    with monkeypatch.context() as patch:
+        patch.delattr(digests, "_hash_extent")
+        export_target.warn_of_changed_base(run, pytest.fail)
+    damage_tensor(real, HEAD)
+    export_target.warn_of_changed_base(run, warnings.append)
+    assert "no longer has the weights" in warnings[0]
 
 
 def test_a_run_without_a_pin_is_known_by_its_first_values(read, tmp_path):
