@@ -13,8 +13,10 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple, TextIO
 
 from diamond.runtime.storage.bucket_paths import show_urls
+from diamond.runtime.system.background import repeat_in_background
 
 LINE_INTERVAL_SECONDS = 5.0
+REMINDER_SECONDS = 60.0  # A long activity is mentioned again this often.
 _MIN_SECONDS = 1e-9  # Lower bound of a stopwatch reading.
 
 
@@ -149,7 +151,14 @@ class ProgressLines(Progress):
         """Announces `activity`, and logs its duration if it took a second or more."""
         self.note(f"{activity} ...")
         start = time.monotonic()
-        yield
+
+        def remind() -> None:
+            elapsed = format_duration(time.monotonic() - start)
+            self.note(f"still {activity} after {elapsed}")
+
+        # Compiling or loading one large tensor takes minutes, and reports nothing.
+        with repeat_in_background(remind, REMINDER_SECONDS, ignore=OSError):
+            yield
         seconds = time.monotonic() - start
         self._status.exclude_time(seconds)
         if seconds >= 1:

@@ -1,5 +1,6 @@
 import io
 import time
+from unittest import mock
 
 import pytest
 
@@ -145,3 +146,14 @@ def test_a_short_and_slow_run_ends_with_a_mean_and_a_rate(rate, shown):
     lines.advance(8)
     lines.report_metrics(1.195, rate)
     assert stream.getvalue() == f"step 8/8  mean loss 1.195  {shown} examples/s\n"
+
+
+def test_a_long_activity_says_that_it_goes_on(hands, monkeypatch):
+    repeat = mock.MagicMock()
+    monkeypatch.setattr(progress, "repeat_in_background", repeat, raising=False)
+    with ProgressLines(stream := io.StringIO()).show_activity("compiling"):
+        repeat.return_value.__enter__.assert_called_once()
+        remind, seconds = repeat.call_args.args
+        hands.now += seconds
+        remind()
+    assert stream.getvalue().splitlines()[1] == "still compiling after 1:00"
