@@ -24,6 +24,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Primitive
+from jax.interpreters import batching, mlir
 from numpy.typing import NDArray
 
 Array = Any  # The functions that take one compute in NumPy or in JAX, as it does.
@@ -102,6 +104,33 @@ def _find_nearest(x: Array, levels: NDArray[np.float32]) -> Array:
 
 def _find_library(x: Array) -> Any:
     return np if isinstance(x, np.ndarray) else jnp
+
+
+def _gather_levels(codes: jax.Array, name: str) -> Array:
+    return jnp.asarray(FORMATS[name].levels).at[codes].get(mode="promise_in_bounds")
+
+
+def _choose_levels(codes: jax.Array, name: str) -> Array:
+    """Like `_gather_levels`, but halves sixteen levels by each bit of a code in turn.
+
+    A CPU gathers value by value, whereas it chooses for a whole vector at once.
+    """
+    if len(levels := [*FORMATS[name].levels]) != 16:
+        return _gather_levels(codes, name)
+    for is_clear in (codes.astype(np.int32) & bit == 0 for bit in (1, 2, 4, 8)):
+        pairs = zip(levels[::2], levels[1::2], strict=True)
+        levels = [jnp.where(is_clear, *pair) for pair in pairs]
+    return levels[0]
+
+
+# The choices appear only as a program is lowered. If they were traced, JAX would make
+# each level an array of the kernel's size, and keep it outside a loop over blocks.
+_look_up = Primitive("look_up")
+_look_up.def_impl(_gather_levels)
+_look_up.def_abstract_eval(lambda codes, name: codes.update(dtype=np.dtype("float32")))
+batching.defvectorized(_look_up)
+mlir.register_lowering(_look_up, mlir.lower_fun(_gather_levels, False))
+mlir.register_lowering(_look_up, mlir.lower_fun(_choose_levels, False), "cpu")
 
 
 class Packing(NamedTuple):
@@ -200,12 +229,10 @@ class Packing(NamedTuple):
             blocks[:, :, -1 - i, None].astype(np.uint32) << (24 - 8 * i)
             for i in range(scale_bytes)
         )
-        # The levels are looked up, since XLA would turn a chain of `where` into sixteen
-        # constants of the kernel's size, and keep them outside a loop over blocks.
         if isinstance(data, np.ndarray):
             values = levels[codes]
         else:
-            values = jnp.asarray(levels).at[codes].get(mode="promise_in_bounds")
+            values = _look_up.bind(codes, name=self.format)
         values *= bits.view(np.float32)
         return values.reshape(self.unpack_shape(data.shape))
 

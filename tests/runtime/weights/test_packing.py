@@ -73,3 +73,14 @@ def test_all_shards_come_from_one_pass_that_is_then_released():
         release_pages(packed)
         np.testing.assert_array_equal(packed[()], np.concatenate(shards, 2))
         assert spy.call_count == 4
+
+
+@pytest.mark.parametrize("name", ["nf4", "mxfp4"])
+def test_a_cpu_decodes_four_bits_without_a_gather(name):
+    packing = Packing(name, -2, 32)
+    data = packing.pack(np.random.default_rng(0).standard_normal((3, 96, 5)))
+    traced = jax.jit(jax.vmap(packing.unpack)).trace(data)
+    assert "gather" in traced.lower(lowering_platforms=("cuda",)).as_text()
+    assert "gather" not in traced.lower().as_text()
+    found = np.asarray(traced.lower().compile()(data))
+    assert found.tobytes() == packing.unpack(data).tobytes()
