@@ -7,7 +7,8 @@ Start with `build.py`, which turns a *scheme*, the user's declaration of a run, 
 memory or tables are sharded by rows, and `overlapped.py` runs the steps whose
 communication overlaps with later ones. For evaluation, `consolidation.py` averages the
 replicas into one model, and `measure.py` applies it to a batch. `peak_memory.py` finds
-the memory that each of these programs needs, from `footprints.py`.
+the memory that each of these programs needs, from `footprints.py`. `initializer.py`
+makes the state with which training starts.
 
 Three folders inspect a program. `estimation/` predicts its operations and memory,
 `explanation/` reports those and its traffic, and `certificate/` checks the predicted

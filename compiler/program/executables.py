@@ -6,17 +6,16 @@ the host. Each distinct set of due exchanges therefore gets a separate executabl
 compiled on first use, and no collective has to be wrapped in a `lax.cond`.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
 import jax
 import numpy as np
-from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_options
+from diamond.compiler.compat import compile_traced, get_compiler_options
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
@@ -24,14 +23,15 @@ from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.batches import find_local_rows, put_global_array
-from diamond.compiler.program.buffer_views import assemble_local_shards, reshape_shards
+from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
+from diamond.compiler.program.initializer import Initializer
 from diamond.compiler.program.loss_periods import make_periods
 from diamond.compiler.program.measure import make_mesh_measure
 from diamond.compiler.step.context import StepContext, make_context
-from diamond.compiler.step.lookups import find_host, make_router
+from diamond.compiler.step.lookups import make_router
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.privacy.private import make_secret_shapes
@@ -54,6 +54,7 @@ class Executables:
         eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
         measure_locally: `Task.measure` of the result of `place_locally`, on one device.
+        initializer: Makes the initial state.
         frozen: The parameters that no step changes, donates or copies.
         base: Their arrays, while `hold_base` keeps them.
         average: Maintains a running average of the parameters. None if not configured.
@@ -80,26 +81,8 @@ class Executables:
         self._state_shardings = context.make_shardings(specs.state)
         self.batch_shardings = context.make_shardings(specs.for_batch(batch_shapes))
         self.eval_shardings = context.make_shardings(specs.for_evaluation(batch_shapes))
-        params = context.make_shardings(specs.one_replica)
-        variables = context.make_shardings(specs.one_replica_variables)
-        self._param_shardings = params
-        self._init_params = _jit_initializer(self._lowering.sample_params, params)
-        self._init_variables = _jit_initializer(
-            self._lowering.init_variables, variables
-        )
+        self.initializer = Initializer(context, self._lowering)
         frozen = self.frozen = context.frozen
-        init_state = self._lowering.init_state
-
-        def derive_state(params: Params, variables: Any, base: Params = None) -> Any:
-            if base is not None:
-                first = (0,) * len(context.replica_dims.params)
-                params = frozen.join(params, jax.tree.map(lambda x: x[first], base))
-            return frozen.omit(init_state(params, variables))
-
-        self._init_state: Any = jax.jit(
-            derive_state if frozen.indices else init_state,
-            out_shardings=frozen.omit(self._state_shardings),
-        )
         self._consolidation = Consolidation(context)
         self.average: ParameterAverage | None = None
         if plan.average_decay is not None:
@@ -129,98 +112,7 @@ class Executables:
     @pause_collector()
     def init(self, key: jax.Array) -> StateArrays:
         """Initializes the training state from a PRNG key."""
-        variables = self._init_variables(key)
-        # Pretrained weights must be in place before other state is derived from them.
-        load_weights = self._context.task.load_weights
-        is_heavy = self.frozen.indices or self._context.plan.num_parameters > 2**20
-        is_heavy = is_heavy and not isinstance(key, jax.core.Tracer)
-        if load_weights is not None:
-            variables = load_weights(variables or {}) or None
-        if self.base is not None:
-            arrays = self._init_state(self._init_trained(key), variables, self.base)
-            return self.frozen.join_state(arrays, self.base)
-        if load_weights is not None:
-            params = self._load_params(load_weights, key)
-        elif is_heavy and ignores_key(self._lowering.init_params, key):
-            # The weights are given. An executable would keep them as its constants.
-            # They are copied on the host, since one device may not hold them twice.
-            with jax.default_device(_find_any_host()):
-                given = self._lowering.init_params(key)
-            params = jax.tree.map(
-                lambda x, sharding: put_global_array(np.asarray(x), x.shape, sharding),
-                given,
-                self._param_shardings,
-            )
-            del given
-        else:
-            params = self._init_params(key)
-        arrays = self._init_state(params, variables)
-        leaves, treedef = jax.tree.flatten(params)
-        del params  # An accelerator copies each array below, and then frees it.
-        replicas = [
-            self._mesh.shape[axis] for axis in self._context.replica_dims.params
-        ]
-        shardings = jax.tree.leaves(self._state_shardings.params)
-        for i in sorted(self.frozen.indices):
-            shape = (*replicas, *self._context.plan.tensors[i].shape)
-            leaves[i] = reshape_shards(leaves[i], shape, shardings[i])
-        _, frozen = self.frozen.split(jax.tree.unflatten(treedef, leaves))
-        return self.frozen.join_state(arrays, frozen)
-
-    def _init_trained(self, key: jax.Array) -> Params:
-        """Returns the initial parameters, with None for the frozen ones."""
-        order = [tensor.path for tensor in self._context.plan.tensors]
-        whole = jax.tree.structure(self._param_shardings)
-        paths, _ = self.frozen.split(jax.tree.unflatten(whole, order))
-        return jax.tree.map(self.init_selected(jax.tree.leaves(paths), key).get, paths)
-
-    def _trace_params(self, key: jax.Array) -> Any:
-        """Returns the shapes and shardings of one replica's parameters."""
-        return jax.tree.map(
-            lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s),
-            jax.eval_shape(self._lowering.init_params, key),
-            self._param_shardings,
-        )
-
-    def init_selected(self, paths: Collection[str], key: jax.Array) -> dict[str, Any]:
-        """Returns some initial parameters by their paths, and allocates no others."""
-        order = [tensor.path for tensor in self._context.plan.tensors]
-        targets = dict(
-            zip(order, jax.tree.leaves(self._trace_params(key)), strict=True)
-        )
-        params = {path: targets[path] for path in paths}
-        if load := self._context.task.load_weights:
-            params = flatten_mapping(load(unflatten_mapping(params, sep="/")), sep="/")
-        missing = {
-            order.index(path): x.sharding
-            for path, x in params.items()
-            if not isinstance(x, jax.Array)
-        }
-        initial = self._init_leaves(missing, key) if missing else {}
-        return params | {order[i]: x for i, x in initial.items()}
-
-    def _load_params(self, load: Callable[[Params], Params], key: jax.Array) -> Params:
-        """Loads the pretrained parameters, and initializes only the others."""
-        leaves, treedef = jax.tree.flatten(load(self._trace_params(key)))
-        missing = {
-            i: x.sharding for i, x in enumerate(leaves) if not isinstance(x, jax.Array)
-        }
-        initial = self._init_leaves(missing, key) if missing else {}
-        return jax.tree.unflatten(
-            treedef, [initial.get(i, x) for i, x in enumerate(leaves)]
-        )
-
-    def _init_leaves(
-        self, shardings: dict[int, Any], key: jax.Array
-    ) -> dict[int, jax.Array]:
-        """Initializes some parameters, given the sharding of each by its position."""
-
-        def init_missing(key: jax.Array) -> dict[int, jax.Array]:
-            initial = jax.tree.leaves(self._lowering.sample_params(key))
-            return {i: initial[i] for i in shardings}
-
-        leaves: dict[int, jax.Array] = _jit_initializer(init_missing, shardings)(key)
-        return leaves
+        return self.initializer.init(key, self.base)
 
     def consolidate(
         self,
@@ -427,37 +319,6 @@ class Executables:
         start, stop = min(s.start for s in spans), max(s.stop for s in spans)
         span = self._router.span
         return rows if start % span or stop % span else rows[start:stop]
-
-
-def ignores_key(init: Callable[[jax.Array], Any], key: jax.Array) -> bool:
-    """Returns whether `init` samples nothing, as that of a module instance."""
-    jaxpr = jax.make_jaxpr(init)(key).jaxpr
-    _, is_used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
-    return not is_used[-1]
-
-
-def _find_any_host() -> jax.Device | None:
-    """Returns the CPU, or None if `JAX_PLATFORMS` leaves it out."""
-    try:
-        return find_host()
-    except ValueError:
-        return None
-
-
-def _jit_initializer(
-    init: Callable[[jax.Array], Any], shardings: Any
-) -> Callable[[jax.Array], Any]:
-    """Compiles `init(key)` so that its results have the given shardings."""
-    leaves = jax.tree.leaves(shardings)
-    # The options keep the barriers that let equal blocks share their kernels.
-    options = get_compiler_options(leaves[0].mesh) if leaves else None
-    if not all(s.is_fully_replicated and s.is_fully_addressable for s in leaves):
-        # A sharded model may not fit on one device, and is initialized into its shards.
-        return jax.jit(init, out_shardings=shardings, compiler_options=options)
-    # Every device would sample the same values. Sampling once and copying needs an
-    # executable that does not depend on the mesh, so all schemes can share it.
-    sample = jax.jit(init, compiler_options=options)
-    return lambda key: jax.device_put(sample(key), shardings)
 
 
 def add_shardings(shapes: Any, specs: Any, mesh: Mesh | AbstractMesh) -> Any:

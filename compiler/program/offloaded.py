@@ -31,6 +31,7 @@ from diamond.compiler.program.estimation.liveness import (
     estimate_peak_bytes,
 )
 from diamond.compiler.program.executables import Executables
+from diamond.compiler.program.initializer import Initializer
 from diamond.compiler.program.measure import (
     count_parts,
     find_model_specs,
@@ -87,7 +88,7 @@ class OffloadedExecutables(Executables):
     ) -> None:
         super().__init__(plan, task, mesh, batch_shapes)
         lowering = self._offloaded = OffloadedLowering(self._context)
-        self._init_state: Any = lambda *x: lowering.make_init_turns(*x)(None, *x)
+        self.initializer.init_state = partial(_init_in_turns, lowering)
         self._turns: dict[DueExchanges, Turns] = {}
         self._compiled: set[DueExchanges] = set()
         for due in list_step_variants(plan):  # A refusal must come before training.
@@ -160,6 +161,37 @@ class OffloadedExecutables(Executables):
         return started
 
 
+def _init_in_turns(lowering: OffloadedLowering, *model: Any) -> Any:
+    return lowering.make_init_turns(*model)(None, *model)
+
+
+class _HostInitializer(Initializer):
+    """Initializes the parameters layer by layer, and leaves them in host memory."""
+
+    def __init__(self, context: StepContext, lowering: OffloadedLowering) -> None:
+        super().__init__(context, lowering)
+        self._layers = jax.tree.leaves(lowering.layers)
+        self.init_state = partial(_init_in_turns, lowering)
+        # Pretrained weights are read straight into host memory.
+        self._param_shardings = lowering.place_params(context.specs.one_replica)
+        self._init_params = lambda key: self._load_params(lambda shapes: shapes, key)
+
+    def _init_leaves(
+        self, shardings: dict[int, Any], key: jax.Array
+    ) -> dict[int, jax.Array]:
+        leaves: dict[int, jax.Array] = {}
+        for layer in dict.fromkeys(self._layers[index] for index in shardings):
+            own = {
+                index: sharding.with_memory_kind(DEVICE)
+                for index, sharding in shardings.items()
+                if self._layers[index] == layer
+            }
+            initial = super()._init_leaves(own, key)
+            leaves |= jax.block_until_ready(move_tree(initial, HOST))
+            del initial
+        return leaves
+
+
 class StreamedExecutables(OffloadedExecutables):
     """Also initializes and evaluates in turns, as the parameters are on the host.
 
@@ -172,9 +204,7 @@ class StreamedExecutables(OffloadedExecutables):
     ) -> None:
         super().__init__(plan, task, mesh, batch_shapes)
         context, place = self._context, self._offloaded.place_params
-        # Pretrained weights are read straight into host memory.
-        self._param_shardings = place(context.specs.one_replica)
-        self._init_params = lambda key: self._load_params(lambda shapes: shapes, key)
+        self.initializer = _HostInitializer(context, self._offloaded)
         self._consolidation = Consolidation(context, jit_by_array)
         if (decay := plan.average_decay) is not None:
             shardings = place(context.specs.owned)
@@ -196,22 +226,6 @@ class StreamedExecutables(OffloadedExecutables):
     def place_locally(self, params: Params) -> Params:
         """Leaves the parameters on the host, from where each layer comes in turn."""
         return jax.tree.map(assemble_local_shards, params)
-
-    def _init_leaves(
-        self, shardings: dict[int, Any], key: jax.Array
-    ) -> dict[int, jax.Array]:
-        layers = jax.tree.leaves(self._offloaded.layers)
-        leaves: dict[int, jax.Array] = {}
-        for layer in dict.fromkeys(layers[index] for index in shardings):
-            own = {
-                index: sharding.with_memory_kind(DEVICE)
-                for index, sharding in shardings.items()
-                if layers[index] == layer
-            }
-            initial = super()._init_leaves(own, key)
-            leaves |= jax.block_until_ready(move_tree(initial, HOST))
-            del initial
-        return leaves
 
     def consolidate(
         self, state: StateArrays | State, *, equal_axis: str | None = None, **_: Any

@@ -20,8 +20,9 @@ from diamond.compiler.passes.count_memory import AVERAGE
 from diamond.compiler.plan import TEMPORARIES, Plan
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
-from diamond.compiler.program.executables import add_shardings, ignores_key
+from diamond.compiler.program.executables import add_shardings
 from diamond.compiler.program.footprints import CountFn, HeldOut, count_shard_bytes
+from diamond.compiler.program.initializer import ignores_key
 from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.lower import Lowering

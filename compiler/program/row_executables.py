@@ -29,8 +29,9 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.estimation.abstract_step import AbstractStep
-from diamond.compiler.program.executables import Executables, add_shardings, ignores_key
+from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.huge_pages import use_huge_pages
+from diamond.compiler.program.initializer import ignores_key
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.lookups import find_host
 from diamond.compiler.step.lower import Lowering

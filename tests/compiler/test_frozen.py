@@ -154,7 +154,9 @@ def test_no_executable_keeps_the_weights_of_a_module() -> None:
     scheme = plain_scheme(("site", 2, OUTER))
     optimizer = optax.partition(kinds, is_frozen)
     program = diamond.compile(scheme, module, squares, optimizer, batch=numbers_at(0))
-    program.executables._init_params = lambda _: pytest.fail("`init` was compiled")
+    program.executables.initializer._init_params = lambda _: pytest.fail(
+        "`init` was compiled"
+    )
     kernels = program.init(jax.random.key(0)).params["embed"]["kernel"]
     np.testing.assert_array_equal(kernels, [module.embed.kernel[...]] * 2)
 

@@ -153,7 +153,7 @@ class ModelWriter:
                         groups.append({})
                     groups[-1][path] = layout
             for group in groups:
-                made = program.executables.init_selected(group, key)
+                made = program.executables.initializer.init_selected(group, key)
                 for path, (_, shape) in group.items():
                     yield path, np.asarray(made.pop(path)).reshape(shape)
 

@@ -121,7 +121,7 @@ def test_a_stage_samples_only_its_share_of_a_large_model(monkeypatch):
     scheme = piped(Pipeline(), 4, ("chip", 2, Tensor()), model=model, precision="fp32")
 
     def sample():
-        init = piped_program(scheme).executables._init_params
+        init = piped_program(scheme).executables.initializer._init_params
         sizes = init.lower(jax.random.key(0)).compile().memory_analysis()
         return sizes.temp_size_in_bytes, jax.tree.leaves(init(jax.random.key(0)))
 
