@@ -1,28 +1,19 @@
 """Initializes a model from pretrained weights instead of random values.
 
-A `Task` holds a model, its loss and its optimizer as pure functions. This module
-replaces two of them. The new `init` returns zeros as placeholders for the pretrained
-parameters. The new `load_weights`, which runs outside `jit`, replaces the placeholders
-with the stored values. Every device reads only its shard from the memory-mapped file,
-so no device needs to hold the full model. A compiled program does not even allocate the
-zeros, and passes only their shapes and shardings.
+This module opens the weights, checks them against the model, and decides which
+parameters start anew. `slots.py` then loads the others.
 """
 
 import contextlib
 import json
-import math
 from collections.abc import Container, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import jax
-import jax.numpy as jnp
 import numpy as np
-from flax.nnx.traversals import flatten_mapping, unflatten_mapping
-from numpy.typing import NDArray
 
-from diamond.compiler.step.task import Params, Task
+from diamond.compiler.step.task import Task
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.data import find_path_problem
@@ -38,7 +29,6 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import (
@@ -50,6 +40,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.hub.pretrained.shards import Shards
+from diamond.runtime.hub.pretrained.slots import Slot, fill_slots, find_slots
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.tasks.tracing import trace_model_state
@@ -58,37 +49,12 @@ from diamond.runtime.weights.lazy import (
     AbsentTensor,
     LazyStack,
     LazyTensor,
-    release_pages,
 )
 from diamond.runtime.weights.quantize import pack_lazily
 from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
-_ALIGNMENT = 64  # XLA copies a host array whose address is no multiple of this.
 _KEEP_ADVICE = "to avoid that at 16 bits a value, write `base = bf16`"
-
-_LeafPath = tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class _Slot:
-    """The destination of one stored tensor in the parameter tree.
-
-    Attributes:
-        path: Keys that lead to the leaf.
-        shape: Expected shape of the tensor.
-        block_index: Position in the leading dim, if the leaf stacks pipeline blocks.
-        num_rows: The length of that dim, which includes any padding.
-    """
-
-    path: _LeafPath
-    shape: tuple[int, ...]
-    block_index: int | None = None
-    num_rows: int = 0
-
-    def __getitem__(self, block_index: int) -> "_Slot":
-        """Selects one block of a stacked leaf, as indexing the array would."""
-        return _Slot(self.path, self.shape[1:], block_index, self.shape[0])
 
 
 def start_from_weights(
@@ -253,7 +219,7 @@ def _replace_initial_values(
     """Returns a task whose `init` and `load_weights` load the given tensors."""
     slots = {
         name: slot
-        for name, slot in _find_slots(task, trace_model_state(task)).items()
+        for name, slot in find_slots(task, trace_model_state(task)).items()
         # LoRA adapters are optional, and keep their initial values if absent.
         if name in tensors or not is_adapter_param(name)
     }
@@ -294,29 +260,7 @@ def _replace_initial_values(
     if rounded and any(x - {"floats"} for x in formats.values()):
         fact = f"`lora` rounds {format_names(rounded, 3)}, which `{source}` stores"
         note(as_warning(f"{fact} in another form than `base`: {_KEEP_ADVICE}"))
-    stored = _stack_blocks(slots, tensors)
-
-    def init(key: jax.Array) -> Params:
-        """Initializes the model, with placeholders for the pretrained parameters."""
-        # Returning zeros lets XLA eliminate the random initialization of replaced
-        # parameters, which takes minutes for a large model.
-        flat = flatten_mapping(task.init(key))
-        zeros = {path: jnp.zeros_like(flat[path]) for path in flat if path in stored}
-        return unflatten_mapping(flat | zeros)
-
-    def load_weights(initial: Params) -> Params:
-        """Replaces the placeholders with the stored tensors, keeping shardings."""
-        flat = flatten_mapping(initial)
-        # A call may be for one stage, or only for batch statistics.
-        sizes = {x: flat[x].size * flat[x].dtype.itemsize for x in stored if x in flat}
-        gauge = Gauge("loading weights", sum(sizes.values()), note, is_link=False)
-        for path, num_bytes in sizes.items():
-            flat[path] = _load_sharded(stored[path], like=flat[path])
-            release_pages(stored[path])
-            gauge.add(num_bytes)
-        return unflatten_mapping(flat)
-
-    return task._replace(init=init, load_weights=load_weights)
+    return fill_slots(task, slots, tensors, note)
 
 
 def _list_formats(x: LazyTensor) -> set[str | None]:
@@ -352,7 +296,7 @@ def add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, A
 
 
 def _find_new_heads(
-    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
+    slots: Mapping[str, Slot], tensors: Mapping[str, LazyTensor]
 ) -> tuple[str, ...]:
     """Returns the layers of `head` that the file lacks, or has in another size."""
     fits: dict[str, set[bool]] = {}
@@ -364,70 +308,8 @@ def _find_new_heads(
     return tuple(layer for layer in fits if fits[layer] != {True})
 
 
-def _stack_blocks(
-    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
-) -> dict[_LeafPath, LazyTensor]:
-    """Returns each leaf's stored value, stacking the blocks of a pipeline."""
-    values: dict[_LeafPath, LazyTensor] = {}
-    stacks: dict[_LeafPath, list[LazyTensor]] = {}
-    for name, slot in slots.items():
-        if slot.block_index is None:
-            values[slot.path] = tensors[name]
-            continue
-        if slot.path not in stacks:
-            # The rows that no block fills are padding. Their type is the narrowest, so
-            # that stacking does not widen the stored one.
-            padding = np.broadcast_to(False, tensors[name].shape)
-            stacks[slot.path] = [padding] * slot.num_rows
-        stacks[slot.path][slot.block_index] = tensors[name]
-    return values | {path: LazyStack(rows, dim=0) for path, rows in stacks.items()}
-
-
-def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
-    """Loads a tensor with the dtype and sharding of `like`, one shard at a time."""
-    shards: dict[str, NDArray[Any]] = {}
-
-    def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
-        # The shard is always copied, since the file may change later. A CPU device then
-        # uses the aligned copy directly.
-        if str(index) not in shards:
-            values = np.asarray(tensor[index or ()])
-            if not values.flags.c_contiguous:
-                # bf16 converts far faster in the file's order than while transposing.
-                values = values.astype(like.dtype, order="K", copy=False)
-            shards[str(index)] = _allocate_aligned(values.shape, like.dtype)
-            shards[str(index)][...] = values
-        return shards[str(index)]
-
-    return jax.make_array_from_callback(like.shape, like.sharding, read)
-
-
-def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
-    num_bytes = math.prod(shape) * dtype.itemsize
-    memory = np.empty(num_bytes + _ALIGNMENT, np.uint8)
-    return np.ndarray(shape, dtype, memory, -memory.ctypes.data % _ALIGNMENT)
-
-
-def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
-    """Maps each tensor name, such as `blocks.0.mlp.up.kernel`, to its destination."""
-    parameters = flatten_mapping(task.abstract_params())
-    slots = {
-        path: _Slot(path, leaf.shape)
-        for path, leaf in flatten_mapping(params).items()
-        # This skips the keys and the counters among the model's variables.
-        if jnp.issubdtype(leaf.dtype, np.floating) or path in parameters
-    }
-    # `export` unstacks pipeline blocks by indexing the leaves. Passing slots instead of
-    # arrays records which index ends up under which name.
-    exported = flatten_mapping(task.export(unflatten_mapping(slots)))
-    for path, slot in exported.items():
-        if packing := task.packings.get("/".join(map(str, path))):
-            exported[path] = replace(slot, shape=packing.unpack_shape(slot.shape))
-    return {".".join(map(str, path)): slot for path, slot in exported.items()}
-
-
 def _check_tensors(
-    slots: Mapping[str, _Slot],
+    slots: Mapping[str, Slot],
     tensors: Mapping[str, LazyTensor],
     source: str,
     new: set[str],

@@ -20,7 +20,7 @@ from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.model_store import SiteStore
 from diamond.runtime.federation.parcel_protocol import OfferParcel
 from diamond.runtime.federation.site.copies.arrival import build_state
-from diamond.runtime.hub.pretrained import start
+from diamond.runtime.hub.pretrained import slots
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.saving.run_store import open_store
 from tests.helpers.model_folders import write_chat_project
@@ -124,7 +124,7 @@ def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch)
     calls = defaultdict(Counter)
     # Each stage has one of the two matrices that span the vocabulary.
     vocabulary = load_text(text)[0].model.vocabulary
-    count(start, "_load_sharded", lambda tensor, *_: vocabulary in tensor.shape)
+    count(slots, "_load_sharded", lambda tensor, *_: vocabulary in tensor.shape)
     count(frozen, "load", lambda _, targets: bool(targets))
     count(BaseCopy, "check_weights")
     stores, load = [], SiteStore.load

@@ -20,7 +20,7 @@ from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.hub.imported.folder import list_model_files
-from diamond.runtime.hub.pretrained import start
+from diamond.runtime.hub.pretrained import slots
 from diamond.runtime.inference.export_torch import collect_library_files
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.policy.limits import make_limits
@@ -165,7 +165,7 @@ def test_large_weights_are_hashed_again_only_once_they_change(
 @pytest.mark.slow
 def test_pretrained_loads_each_tensor_once(tmp_path, weights, monkeypatch):
     loaded = []
-    monkeypatch.setattr(start, "release_pages", loaded.append)
+    monkeypatch.setattr(slots, "release_pages", loaded.append)
     write_model(tmp_path / "other", classes=10, channels=1, seed=1)
     program = diamond.compile(make_scheme('pretrained = "other"'), root=tmp_path)
     program.init(jax.random.key(0))
