@@ -2,13 +2,14 @@
 
 Some mesh axes only distribute work: with ZeRO, tensor parallelism, a pipeline or plain
 data parallelism, any number of devices computes the same update up to rounding. A run
-may resume with a different layout of such axes, so `identity.py` removes them before
-comparing a run with its checkpoint.
+may resume with a different layout of such axes, so `compatibility.py` removes them
+before comparing a run with its checkpoint.
 
 Two settings of a pipeline can change more than the rounding, and then remain. One is
 its codec. The other is its microbatches, if the model computes something from all
 examples of a microbatch, as experts and batch statistics do. A codec's errors also
-depend on the layout, but they are a kind of rounding, which `identity.py` only notes.
+depend on the layout, but they are a kind of rounding, which `compatibility.py` only
+notes.
 
 The functions operate on the `"fields"` of `identity.describe_run`, which map setting
 names to source text. The saved scheme is not loaded instead, because one that another

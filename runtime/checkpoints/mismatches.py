@@ -7,7 +7,7 @@ state to restore, in which shapes may stand for the arrays. No array is read her
 from typing import Any
 
 from diamond.runtime.checkpoints import leaves
-from diamond.runtime.checkpoints.identity import describe_differences
+from diamond.runtime.checkpoints.compatibility import describe_differences
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import LeafRecord
 from diamond.runtime.failures import SetupError, truncate_lines

@@ -12,7 +12,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
-from diamond.runtime.checkpoints import identity
+from diamond.runtime.checkpoints import compatibility, identity
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.changes import ADDED, must_restart
@@ -47,7 +47,7 @@ def plan_served_start(
     # A checkpoint sorts its settings, so this lists the changes in the sites' order.
     saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
     if not study.session.regime.has_gradients:  # Sums would not add up across a change.
-        identity.check_identity(saved, study.meta | {"way_out": WAY_OUT})
+        compatibility.check_identity(saved, study.meta | {"way_out": WAY_OUT})
     check_changes(saved, study.meta, WAY_OUT)
     schedule = replace(make_schedule(scheme.train), may_change=may_change)
     start = plan_start(step, saved, study.meta, run_dir, schedule, note)
@@ -66,7 +66,9 @@ def check_changes(saved: identity.Meta, current: identity.Meta, way_out: str) ->
         free = set()
     fields = {k: x for k, x in old.items() if k not in free}
     fields |= {k: x for k, x in new.items() if k in free}
-    identity.check_identity(saved | {"fields": fields}, current | {"way_out": way_out})
+    compatibility.check_identity(
+        saved | {"fields": fields}, current | {"way_out": way_out}
+    )
 
 
 def resize_meta(saved: identity.Meta, scheme: Scheme, run_dir: Path) -> identity.Meta:
@@ -112,7 +114,7 @@ def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
         )
     saved, current = (identity.describe_run(x, "mesh", {}) for x in (old, scheme))
     current["way_out"] = WAY_OUT
-    identity.check_identity(resize_meta(saved, scheme, run_dir), current)
+    compatibility.check_identity(resize_meta(saved, scheme, run_dir), current)
     for site in range(before, after):
         record.add_change(site, ADDED)
         record.scans.setdefault(str(site), [])

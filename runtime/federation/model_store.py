@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
-from diamond.runtime.checkpoints import copies, identity
+from diamond.runtime.checkpoints import compatibility, copies
 from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.checkpoints.store import AllCorruptError
 from diamond.runtime.data.dataset import CONTENTS_KEY
@@ -132,7 +132,7 @@ class SiteStore:
             if is_changed and has_private_files(self._scheme):
                 way_out = "have the coordinator serve with more `steps` or --refit"
             check_changes(saved, store.meta, way_out)
-            changes = identity.check_identity(saved, store.meta, may_change=True)
+            changes = compatibility.check_identity(saved, store.meta, may_change=True)
             if is_changed and is_accepted:
                 store.forget_checksums()
         store.load_checksums()

@@ -25,7 +25,8 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
-from diamond.runtime.checkpoints.identity import Meta, is_resharded
+from diamond.runtime.checkpoints.compatibility import is_resharded
+from diamond.runtime.checkpoints.identity import Meta
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes import ALONE, Peers

@@ -59,7 +59,7 @@ def replay(run: Path, engine: str) -> None:
     )
     from diamond.runtime.actors.roles import compile_member
     from diamond.runtime.assembly.session import open_session
-    from diamond.runtime.checkpoints.identity import check_identity
+    from diamond.runtime.checkpoints.compatibility import check_identity
     from diamond.runtime.console.progress_bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.storage.run_layout import RunDirectory

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 
 from diamond.dsl.legality.finding import format_names
-from diamond.runtime.checkpoints import abstract_state, identity
+from diamond.runtime.checkpoints import abstract_state, compatibility
 from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.checkpoints.layout import BLOCKS_KEY, SEPARATE, find_pipeline
 from diamond.runtime.checkpoints.reshard import ReshardError
@@ -132,7 +132,7 @@ class Restorer:
         with self.progress.show_activity("initializing"):
             state = self._restore_resumed(step)
         note = f"resuming from the checkpoint of step {step}"
-        if resized_axis := identity.find_resized_axis(saved_meta, meta):
+        if resized_axis := compatibility.find_resized_axis(saved_meta, meta):
             note += f", with a different number of replicas over {resized_axis}"
         if step == schedule.total_steps:
             note += "; nothing is left to train"
@@ -154,7 +154,7 @@ class Restorer:
         start, store = self.start, self._source.checkpoints
         if start.changes:
             return restore(start, store, place)
-        if axis := identity.find_resized_axis(start.saved, start.current):
+        if axis := compatibility.find_resized_axis(start.saved, start.current):
             return store.restore_resized(step, abstract, axis)
         # The checkpoint's shards can be planned only if its scheme gives the model's
         # blocks the layout that they have now.

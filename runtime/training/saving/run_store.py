@@ -24,7 +24,13 @@ from typing import TYPE_CHECKING, Any
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.step.frozen import find_frozen_tensors
-from diamond.runtime.checkpoints import CheckpointStore, identity, manifest, stacks
+from diamond.runtime.checkpoints import (
+    CheckpointStore,
+    compatibility,
+    identity,
+    manifest,
+    stacks,
+)
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.checkpoints.identity import PACKINGS
 from diamond.runtime.data.dataset import Fingerprint
@@ -112,11 +118,11 @@ class RunStore:
         if step is None:
             return {}
         saved = self.checkpoints.metadata(step)
-        saved = identity.migrate_digests(saved, self.fingerprint)
+        saved = compatibility.migrate_digests(saved, self.fingerprint)
         # The only other variables of a pipeline are random keys, which are integers.
         records = manifest.read_manifest(self.checkpoints.path(step)).leaves
         if any(x.name.startswith("variables/") and "float" in x.dtype for x in records):
-            saved = saved | {identity.HAS_STATISTICS: True}
+            saved = saved | {compatibility.HAS_STATISTICS: True}
         return saved
 
     def forget_checksums(self) -> None:

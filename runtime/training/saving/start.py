@@ -23,7 +23,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Local, Scheme, Text
 from diamond.dsl.vocabulary.losses import drop_z_loss
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
-from diamond.runtime.checkpoints import identity, manifest
+from diamond.runtime.checkpoints import compatibility, identity, manifest
 from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.failures import SetupError
@@ -142,7 +142,7 @@ def plan_start(
     """
     if step is None:
         return Start(None, {}, current, [], run_dir)
-    changes = identity.check_identity(
+    changes = compatibility.check_identity(
         saved, current, may_resize=schedule.may_resize, may_change=schedule.may_change
     )
     start = Start(step, saved, current, changes, run_dir)
@@ -155,7 +155,7 @@ def plan_start(
             "checkpoint so far will not be kept: export it now to keep it"
         )
     if step <= schedule.total_steps:  # Otherwise no step would use the new length.
-        identity.note_changes(saved, current, note)
+        compatibility.note_changes(saved, current, note)
     return start
 
 
@@ -204,7 +204,7 @@ def recall_start(store: RunStore, step: int | None) -> Start:
     """
     saved, changes = store.read_meta(step), []
     if step is not None:
-        changes = identity.check_identity(saved, store.meta, may_change=True)
+        changes = compatibility.check_identity(saved, store.meta, may_change=True)
     return Start(step, saved, store.meta, changes, store.run.path)
 
 

@@ -19,14 +19,13 @@ from diamond.dsl.vocabulary import (
     Train,
 )
 from diamond.dsl.vocabulary.hardware import Price
-from diamond.runtime.checkpoints.identity import (
+from diamond.runtime.checkpoints.compatibility import (
     check_identity,
-    describe_run,
-    describe_settings,
     find_resized_axis,
     migrate_digests,
     note_changes,
 )
+from diamond.runtime.checkpoints.identity import describe_run, describe_settings
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import SetupError
 

@@ -17,13 +17,13 @@ from diamond.runtime.checkpoints import (
     regions,
     stacks,
 )
-from diamond.runtime.checkpoints.frozen import Reference
-from diamond.runtime.checkpoints.identity import (
+from diamond.runtime.checkpoints.compatibility import (
     HAS_STATISTICS,
     check_identity,
-    describe_run,
     note_changes,
 )
+from diamond.runtime.checkpoints.frozen import Reference
+from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.checkpoints.leaves import abstract_state, name_leaves
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.training.saving.restorer import Restorer

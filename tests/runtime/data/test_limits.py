@@ -12,7 +12,7 @@ from diamond.runtime.assembly.data import (
     open_present_sites,
     open_scheme_data,
 )
-from diamond.runtime.checkpoints.identity import migrate_digests
+from diamond.runtime.checkpoints.compatibility import migrate_digests
 from diamond.runtime.data import DataError
 from diamond.runtime.data.sites.summaries import gather_site_metadata
 from diamond.runtime.policy import describe_statistics

@@ -8,7 +8,8 @@ import diamond
 from diamond import Call, Percent, Tokens
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.checkpoints.identity import check_identity, describe_run
+from diamond.runtime.checkpoints.compatibility import check_identity
+from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.tasks.optimizers import build_schedule
 

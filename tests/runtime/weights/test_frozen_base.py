@@ -10,7 +10,7 @@ from flax import nnx
 import diamond
 from diamond.compiler.islands.wire_format import WireFormat
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints.identity import check_identity
+from diamond.runtime.checkpoints.compatibility import check_identity
 from diamond.runtime.failures import SetupError
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.weights.safetensors import write_tensors

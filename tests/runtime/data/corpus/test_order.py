@@ -13,7 +13,8 @@ from diamond import Scheduled, Text, TextSource
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.checkpoints.identity import check_identity, describe_run
+from diamond.runtime.checkpoints.compatibility import check_identity
+from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.data import DataError
 from diamond.runtime.data.corpus.open import open_text
 from diamond.runtime.data.corpus.order import BLOCK, Mixture
