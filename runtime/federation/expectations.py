@@ -178,6 +178,7 @@ class Expectations:
             raise ValueError(f"sent {shorten(ascii(kind))} out of turn")
         if expected.fields.get("metrics") is _are_norms:  # A site may withhold them.
             header = {"metrics": {}, **header}
+            header.pop("posted", None)  # It only counts bytes, so its type will do.
         if expected.fields.get("base") is _are_digests:  # Only stages may have any.
             header = {"base": {}, **header}
         if header.keys() != {"kind", *expected.fields}:

@@ -27,7 +27,9 @@ time after SiteReady, and a site may end with Fail at any time.
 
 If the sites are the stages of a pipeline, the steps follow `actors/rounds/pacer.py`.
 Their checkpoints travel as `parcel_protocol.py` describes. So does each stage of the
-final model after HasModel, and Bye comes once the whole model is saved.
+final model after HasModel, and Bye comes once the whole model is saved. A stage that
+takes direct routes sends Reach before SiteReady, and Routes at any time after it. Once
+any site listens, it gets Neighbors, and each Train as a Brief.
 
 Each end decodes what arrives in one place: a site in `site/meter.py`, and the
 coordinator in `coordinator/reception.py`. That ensures the declared types. Whether the
@@ -273,12 +275,14 @@ class SiteDone(Message, kind="done"):
         loss: The round's mean loss, or None if the site has not trained in it.
         arrays: The site's replica, if the instruction has asked for it.
         metrics: The round's means of those of `Done.metrics` that may leave the site.
+        posted: As in `Done`.
     """
 
     converged: bool | None = None
     loss: float | None = field(kw_only=True)
     arrays: Sequence[Array] = ()
     metrics: dict[str, float] | None = None
+    posted: dict[str, int] | None = None
 
 
 class MaskedDone(Message, kind="done"):
@@ -320,6 +324,41 @@ class Pace(Message, kind="pace"):
     sent_bytes: float
     received_bytes: float
     down: float | None
+
+
+class Reach(Message, kind="reach"):
+    """A stage agrees to direct routes, and offers an `address` unless that is empty."""
+
+    address: str
+
+
+class Neighbors(Message, kind="neighbors"):
+    """The coordinator names all sites with which a stage may now have a direct route.
+
+    Attributes:
+        cards: The `Card` of each, by its number; see `network/peers.py`.
+        certificate: If the stage has offered an address, its certificate as a server.
+        report_seconds: How often it has to send Routes while its routes are busy.
+    """
+
+    cards: dict[str, list[str]]
+    certificate: str
+    report_seconds: float
+
+
+class Routes(Message, kind="routes"):
+    """A stage names its direct neighbors, with any known bits a second from each."""
+
+    rates: dict[str, float | None]
+
+
+class Brief(Message, kind="brief"):
+    """A Train, as the fields that differ from those of the connection's last Brief.
+
+    With direct routes, whole instructions would be most of the coordinator's traffic.
+    """
+
+    news: dict[str, Any]
 
 
 class Leave(Message, kind="leave"):
@@ -393,12 +432,14 @@ _BOTH_WAYS = index_kinds(Piece, Post, SendModel, Model, Decline)
 FROM_SITE = _BOTH_WAYS | index_kinds(
     *(Hello, Fetch, Scan, Summary, RosterKeys, Seals, Moments, Keys, SiteReady),
     *(SiteDone, ShareState, Saved, MetricSums, NonFinite, Leave, End, HasModel, Fail),
-    *(Measured, Contribute, Remains, Passed, Pace),
+    *(Measured, Contribute, Remains, Passed, Pace, Reach, Routes),
 )
 FROM_SITE |= parcel_protocol.FROM_SITE
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
 TO_SITE = _BOTH_WAYS | TO_MEMBER | index_kinds(Recall) | parcel_protocol.TO_SITE
-TO_SITE |= index_kinds(Offer, FilePart, Gathered, Lap, Means, Finish, Bye)
+TO_SITE |= index_kinds(
+    Offer, FilePart, Gathered, Lap, Means, Finish, Bye, Neighbors, Brief
+)
 
 
 class PolicyError(SetupError):

@@ -7,7 +7,7 @@ resources have had their turn is latency, which sets the pace if it is longer st
 """
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,8 @@ class SiteStatus:
         waiting: The share in which it has waited for a message.
         up_bits_per_second: What its upload achieves while it is busy.
         down_bits_per_second: The same for its download.
+        routes: By the number of each neighbor that is ready, `"direct"`, or
+            `"relayed: "` and the reason.
     """
 
     site: int
@@ -43,6 +45,7 @@ class SiteStatus:
     waiting: float | None = None
     up_bits_per_second: float | None = None
     down_bits_per_second: float | None = None
+    routes: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,8 @@ def _list_replicas_out(sites: list[SiteStatus], min_sites: int) -> list[int]:
 def _read_site(number: int, name: str | None, row: Any) -> SiteStatus:
     replica, stage = (check_type(int, x) for x in row["place"])
     site = SiteStatus(number, name, replica, stage, _check_text(row["state"]))
+    routes = check_type(dict, row.get("routes", {}))
+    site.routes = {str(int(x)): _check_text(route) for x, route in routes.items()}
     if seconds := row.get("step_seconds"):
         site.device = _check_text(row["device"])
         site.waiting = min(float(row["waiting_seconds"] / seconds), 1.0)

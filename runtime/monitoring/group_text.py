@@ -7,15 +7,26 @@ COLUMNS = ["site", "stage", "state", "device", "computing", "waiting", "up", "do
 
 
 def format_group(group: GroupStatus) -> list[str]:
-    """Returns a line on who sets the pace, a table of the sites, and who is out."""
+    """Returns who sets the pace, a table of the sites, the routes, and who is out."""
     has_replicas = any(site.replica for site in group.sites)
     rows = [_format_site(site, has_replicas) for site in group.sites]
     out = group.replicas_out if group.is_training else []
     return [
         _describe_pace(group),
         *format_table([COLUMNS, *rows]),
+        *_describe_routes(group),
         *(f"replica {x} is out, and training goes on without it" for x in out),
     ]
+
+
+def _describe_routes(group: GroupStatus) -> list[str]:
+    pairs = {
+        "-".join(map(str, sorted((site.site, int(other))))): route
+        for site in group.sites
+        for other, route in site.routes.items()
+    }
+    alike = {x: [pair for pair in pairs if pairs[pair] == x] for x in pairs.values()}
+    return [f"between sites {', '.join(x)}, messages are {y}" for y, x in alike.items()]
 
 
 def _describe_pace(group: GroupStatus) -> str:

@@ -54,6 +54,9 @@ FROM_SITE = (
     '{"kind": "meet", "attempt": 0, "last": true, "ops": [["all-reduce", false, []]]}',
     '{"kind": "pace", "device": "cpu", "step_seconds": 2.0, "waiting_seconds": 1.5, '
     '"sent_bytes": 8.0, "received_bytes": 4.0, "down": null}',
+    '{"kind": "reach", "address": "a.example:70"}',
+    '{"kind": "routes", "rates": {"0": 8.0, "2": null}}',
+    '{"kind": "done", "loss": null, "posted": {"1": 8}}',
     '{"kind": "leave"}',
     '{"kind": "end"}',
     '{"kind": "has model", "inputs": 400}',
@@ -96,6 +99,9 @@ TO_SITE = (
     '{"kind": "decline"}',
     '{"kind": "bye"}',
     '{"kind": "recall"}',
+    '{"kind": "brief", "news": {"step": 1}}',
+    '{"kind": "neighbors", "cards": {"1": ["c", "a.example:70", "n"]}, '
+    '"certificate": "", "report_seconds": 10.0}',
     f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "generation": 3}}',
     _ASSIGN,
 )

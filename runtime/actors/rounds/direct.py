@@ -47,7 +47,10 @@ class DirectLink:
         host: This member's host.
         peers: Its routes to the other hosts.
         is_due: Holds a post back while it returns False. A direct post can overtake
-            the instruction that calls for it.
+            the instruction that calls for it. Once it returns True, the post is next.
+
+    Attributes:
+        held: The posts that wait for their turn, each after its serial number.
     """
 
     def __init__(
@@ -68,7 +71,7 @@ class DirectLink:
         self._num_sent = Counter[tuple[int, str]]()
         self._num_read = Counter[tuple[int, str]]()
         self._posted = Counter[str]()  # the next `Done.posted`
-        self._held: list[tuple[int, Post]] = []  # each with its serial number
+        self.held: list[tuple[int, Post]] = []
         self._next: Message | None = None
 
     def send(self, message: Any) -> None:
@@ -119,19 +122,19 @@ class DirectLink:
             return
         for host, serial in zip(message.to, message.serials, strict=False):
             if host == self._host:
-                self._held.append((serial, replace(message, serials=None)))
+                self.held.append((serial, message))
 
     def _find_next(self) -> Message | None:
         """Returns the next message, if it has come, and drops the outdated posts."""
-        held, self._held = self._held, []
+        held, self.held = self.held, []
         for serial, post in held:
             key = post.sender, post.topic
             place = post.generation, serial
             turn = self._generation, self._num_read[key]
             may_go = self._is_training and not self._next and place == turn
             if may_go and self._is_due(post):
-                self._next = post
+                self._next = replace(post, serials=None)
                 self._num_read[key] += 1
             elif place >= turn:
-                self._held.append((serial, post))
+                self.held.append((serial, post))
         return self._next

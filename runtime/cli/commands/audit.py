@@ -40,7 +40,8 @@ def audit(run: Path, output_format: str) -> None:
     the policy's file as RUN, it shows only that.
 
     Each line has a `time`, the coordinator's address under `to`, and an `event`, which
-    is `agreed` or `sent`.
+    is `agreed` or `sent`. A message that has gone directly to another stage has that
+    site under `to`, as in `site 2`.
 
     A line of `agreed` says `who` agreed (the account, and any name that `join` got with
     --agreed-by) and `how`: at a terminal, with --yes, or unattended, which means that
@@ -59,7 +60,8 @@ def audit(run: Path, output_format: str) -> None:
 
     At a stage of a pipeline, `post` carries tokens, activations, gradients or
     parameters for other stages, `meet` an update for the same stage of other replicas,
-    and `measured` the held-out metrics.
+    and `measured` the held-out metrics. `reach` carries any address that the site
+    offers, and `routes` the rates of its direct routes.
 
     Under masked sums, `roster`, `seals` and `keys` carry public or encrypted keys, and
     `moments` the columns' masked means and variances. `give` carries the training state
@@ -138,6 +140,8 @@ def _format_log(summary: dict[str, Any]) -> list[str]:
         rows.append([kind, f"{row['messages']:,}", format_bytes(row["bytes"]), *times])
     total = format_bytes(sum(row["bytes"] for row in summary[SENT].values()))
     lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
+    for peer, size in sorted(summary["peers"].items()):
+        lines.append(f"of that, {format_bytes(size)} went directly to {peer}")
     if count := summary["damaged_lines"]:
         lines.append(as_warning(f"{format_count(count, 'line')} cannot be read"))
     return lines

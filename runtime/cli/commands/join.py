@@ -72,6 +72,17 @@ _STAGE_WARNING = (
 @click.option(
     "--dry-run", is_flag=True, help="Show the scheme and what it would send, and exit."
 )
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help="As a stage of a pipeline, open this port, so that neighbors can bypass the "
+    "coordinator; 0.0.0.0 as HOST means all of this machine's addresses.",
+)
+@click.option(
+    "--address",
+    metavar="HOST:PORT",
+    help="Where the neighbors find that port; by default, the address of --listen.",
+)
 @options.heartbeat
 @options.profile
 @plugins
@@ -87,6 +98,8 @@ def join(
     agrees: bool,
     agreed_by: str | None,
     dry_run: bool,
+    listen: str | None,
+    address: str | None,
     heartbeat_timeout: int,
     profile: bool,
     output_format: str,
@@ -94,9 +107,9 @@ def join(
     """Train as one site of a `diamondc serve` run, on the data in this directory.
 
     INVITATION is the code that `diamondc invite` printed, or a file that contains it.
-    The site opens no port and receives no program, only the scheme. It shows what it
-    will send, and sends nothing that the scheme does not call for or that --policy
-    forbids. Its checkpoints stay on this machine.
+    The site opens no port without --listen, and receives no program, only the scheme.
+    It shows what it will send, and sends nothing that the scheme does not call for or
+    that --policy forbids. Its checkpoints stay on this machine.
 
     A broken connection is dialed again, and the same command resumes after a restart.
     Either way, a large transfer goes on where it broke. At the end, the run directory
@@ -104,11 +117,15 @@ def join(
 
     If the sites are the stages of a pipeline, only site 0 needs data, or under a
     `quorum` or `partition = files` the first site of each replica. The tokens and
-    all activations go to the other sites through the coordinator, and reveal the text,
-    so --policy refuses such a scheme. A site's run directory then has only its stage,
-    and the coordinator's has the model. One Ctrl-C has all stages save first, unless a
-    `quorum` trains on. A site that lacks its stage's checkpoint fetches it from another
-    replica, or from the coordinator's copy.
+    all activations go to the other sites, and reveal the text, so --policy refuses such
+    a scheme. A site's run directory then has only its stage, and the coordinator's has
+    the model. One Ctrl-C has all stages save first, unless a `quorum` trains on. A site
+    that lacks its stage's checkpoint fetches it from another replica, or from the
+    coordinator's copy.
+
+    Two neighboring stages send to each other directly if either has --listen and the
+    other can reach it. Otherwise, and while such a link is broken, the coordinator
+    relays their messages. The port admits only the site's present neighbors.
 
     When training ends, the coordinator gets the final model from a site, with what is
     needed to prepare its inputs. For text, that includes the whole tokenizer, unless
@@ -161,6 +178,11 @@ def join(
     from diamond.runtime.federation.network.invitation import read_invitation
 
     require_extra()
+    from diamond.runtime.federation.network.peers import choose_port
+
+    if address is not None and listen is None:
+        raise click.UsageError("--address needs --listen, which opens the port")
+    port = None if listen is None else choose_port(listen, address)
     # The argument names a file, such as a saved mail, or else is the invitation itself.
     with contextlib.suppress(OSError), Path(invitation).open("rb") as mail:
         invitation = mail.read(MAX_MAIL_BYTES).decode(errors="replace")
@@ -209,6 +231,7 @@ def join(
         data_root=data_root,
         branch_from=branch_from,
         profiles=profile,
+        port=port,
     )
     _claim_memory(parse_address(invited.address).is_loopback)
     progress = open_progress(sys.stderr)

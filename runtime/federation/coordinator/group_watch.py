@@ -13,6 +13,7 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds.protocol import Post, Rollback, Train
+from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.expectations import Expected, accept_any
 from diamond.runtime.federation.network.errors import clean_text
@@ -35,6 +36,23 @@ EXPECT_PACE = Expected(
 )
 
 
+def _is_address(value: Any) -> bool:
+    return type(value) is str and value == clean_text(value)
+
+
+def _are_rates(value: Any) -> bool:
+    return type(value) is dict and all(map(_is_figure, filter(None, value.values())))
+
+
+# Each kind of message here lets a stage send one other. Any message counts as progress
+# for `--patience`, so a site may only report its pace once for each step.
+_ALLOWED_AFTER = {
+    protocol.SiteDone.kind: EXPECT_PACE,
+    protocol.Hello.kind: Expected(protocol.Reach.kind, {"address": _is_address}),
+}
+_EXPECT_ROUTES = Expected(protocol.Routes.kind, {"rates": _are_rates})
+
+
 class GroupWatch:
     """Keeps what is known of each site, also while that site is away."""
 
@@ -45,6 +63,13 @@ class GroupWatch:
         # This has each replica's first post with a value that is not finite.
         self._overflows: dict[int, str] = {}
 
+    def allow_next(self, guest: Guest, kind: str) -> None:
+        """Accepts the reports that may follow a site's message of some kind."""
+        if kind in _ALLOWED_AFTER:
+            guest.owed.allow(_ALLOWED_AFTER[kind])
+        elif kind == protocol.Routes.kind:
+            guest.owed.allow(_EXPECT_ROUTES)
+
     def note_sent(self, guest: Guest, message: Message) -> None:
         """Takes note of a message to a site."""
         if isinstance(message, Train):
@@ -53,6 +78,8 @@ class GroupWatch:
             self._training.add(guest.connection)
         elif isinstance(message, Rollback):
             self._training.discard(guest.connection)
+        elif isinstance(message, protocol.Neighbors) and message.cards:
+            guest.owed.allow(_EXPECT_ROUTES)
 
     def note_received(self, guest: Guest, message: Message, hub: Hub) -> None:
         """Takes note of a checked message from a site."""
@@ -61,6 +88,10 @@ class GroupWatch:
                 "device": shorten(clean_text(message.device)),
                 "up": hub.measure_rate(guest.connection),
             }
+        elif isinstance(message, protocol.Reach):
+            guest.address = message.address
+        elif isinstance(message, protocol.Routes):
+            guest.rates = message.rates
         elif isinstance(message, Post):
             floats = (x for x in message.arrays if x.dtype.kind not in "biu")
             if not all(np.isfinite(x).all() for x in floats):
@@ -69,7 +100,7 @@ class GroupWatch:
 
     def explain_overflow(self, site: int) -> str:
         """Returns why a site has given up, in words that can follow "site 2"."""
-        origin = "it arose there, unless it came in a compressed message"
+        origin = "it arose there, unless it came in a compressed or direct message"
         if where := self._overflows.get(site // self.hosted.axis.size):
             origin = f"the first such value was in {where}"
         return (
@@ -80,7 +111,8 @@ class GroupWatch:
     def describe(self, guests: Iterable[Guest]) -> list[dict[str, Any]]:
         """Returns each site's place, state and figures, given the live connections."""
         states = {}
-        for guest in guests:
+        present = {guest.site: guest for guest in guests}
+        for guest in present.values():
             idle = "preparing" if guest.saved is None else "waiting"
             is_training = guest.connection in self._training
             states[guest.site] = "training" if is_training else idle
@@ -89,6 +121,26 @@ class GroupWatch:
                 "place": divmod(site, self.hosted.axis.size),
                 "state": states.get(site, "away"),
                 **self._figures.get(site, {}),
+                **(_describe_routes(site, present) if site in present else {}),
             }
             for site in range(self.hosted.num_hosts)
         ]
+
+
+def _describe_routes(site: int, present: dict[int, Guest]) -> dict[str, Any]:
+    """Returns a site's routes in words, and the rates of its fastest direct ones."""
+    guest, routes = present[site], {}
+    others = [present[x] for x in guest.neighbors if x in present]
+    for other in (x for x in others if x.saved is not None):
+        cause = "neither has joined with --listen"
+        if other.address is None:
+            cause = f"site {other.site} has not agreed to direct routes"
+        elif offered := sorted(filter(None, (guest.address, other.address))):
+            cause = f"no link to {' or '.join(offered)} works; see the sites' output"
+        is_direct = str(other.site) in guest.rates and str(site) in other.rates
+        routes[str(other.site)] = "direct" if is_direct else f"relayed: {cause}"
+    rates = {
+        "up": [x.rates.get(str(site)) or 0 for x in others],
+        "down": [x or 0 for x in guest.rates.values()],
+    }
+    return {key: max(x) for key, x in rates.items() if any(x)} | {"routes": routes}

@@ -29,6 +29,11 @@ class Guest:
         is_dismissed: Whether the site has been told that it may leave.
         memo: What this connection has told the site of the record.
         base: The digests of the pretrained parameters that a stage has reported.
+        address: Where neighbors can dial the stage. It is empty if the stage only dials
+            out, and None if it has not agreed to direct routes.
+        neighbors: The sites with which it could have such routes.
+        rates: Those with which it has them, as in its latest `Routes`.
+        brief: The header of its latest instruction, if it gets those as `Brief`s.
     """
 
     connection: int
@@ -42,3 +47,7 @@ class Guest:
     is_dismissed: bool = False
     memo: dict[str, Any] = field(default_factory=dict)
     base: dict[str, str] = field(default_factory=dict)
+    address: str | None = None
+    neighbors: list[int] = field(default_factory=list)
+    rates: dict[str, float | None] = field(default_factory=dict)
+    brief: dict[str, Any] | None = None

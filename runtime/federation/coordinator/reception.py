@@ -23,7 +23,7 @@ from diamond.runtime.failures import RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.base_copies import WEIGHTS, BaseDigests
 from diamond.runtime.federation.coordinator.base_pins import pin_stage
-from diamond.runtime.federation.coordinator.group_watch import EXPECT_PACE, GroupWatch
+from diamond.runtime.federation.coordinator.group_watch import GroupWatch
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.cuts import find_blocks
@@ -130,10 +130,8 @@ class Reception:
                 raise ValueError("is gone")
             guest = self.guests.setdefault(connection, Guest(connection, site))
         guest.owed.check(header, layouts)
-        # Any message counts as progress for `--patience`, so a site may only report
-        # its pace once for each step that it has taken.
-        if self.group and header["kind"] == protocol.SiteDone.kind:
-            guest.owed.allow(EXPECT_PACE)
+        if self.group:
+            self.group.allow_next(guest, header["kind"])
 
     def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
         """Handles the hub's next event, and returns it if it concerns a later stage.
@@ -194,6 +192,10 @@ class Reception:
             message = replace(message, memo=news)
         if self.group:
             self.group.note_sent(guest, message)
+        if isinstance(message, Train) and (old := guest.brief) is not None:
+            new = guest.brief = dict.fromkeys(old) | message.header
+            news = {key: x for key, x in new.items() if (key, x) not in old.items()}
+            message = protocol.Brief(news)
         self.hub.send(guest.connection, message)
 
     def dismiss(self, guest: Guest) -> None:
@@ -259,8 +261,8 @@ class Reception:
     def _handle(self, guest: Guest, message: Message) -> bool:
         """Handles a message that precedes training, and returns False for any other."""
         match message:
-            case protocol.Pace():
-                pass  # Only `group` needs it.
+            case protocol.Pace() | protocol.Reach() | protocol.Routes():
+                pass  # Only `group` needs them.
             case protocol.Fail("overflow") if self.group and guest.saved is not None:
                 reason = self.group.explain_overflow(guest.site)
                 # A single pipeline would only come to the same value again.

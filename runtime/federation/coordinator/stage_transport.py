@@ -1,7 +1,8 @@
 """Carries what sites send each other if they are the stages of a pipeline.
 
 The coordinator relays their posts, and combines the updates of any replicas. This
-transport accepts of both only what the instructions so far call for.
+transport accepts of both only what the instructions so far call for. Posts bypass it
+where `introductions.py` has brought two sites together.
 
 A site may lack the checkpoint from which it is told to start, because it is new or its
 team has been away. Its messages are then kept back until `copies/` has supplied it.
@@ -23,6 +24,7 @@ from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.copies.keeper import CopyKeeper
 from diamond.runtime.federation.coordinator.guest import Guest
+from diamond.runtime.federation.coordinator.introductions import Introductions
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.coordinator.stage_checkpoints import (
     Entry,
@@ -77,6 +79,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             study.get_exchanges(stage)
         self._heard_at = self.now()
         self.copies = CopyKeeper(study, reception)
+        self._introductions = Introductions(study, reception, patience)
         self._checkpoints = StageCheckpoints(study, reception)
         self._supplied: tuple[int, ...] = ()  # These replicas lacked that checkpoint.
         self._unsupplied: dict[int, Entry] = {}  # Each member has failed to get this.
@@ -145,6 +148,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             return
         guest, num_batches = site.guest, len(site.instruction.shard_ids)
         max_queued = 2 * self._num_posts + num_batches + SPARE_MESSAGES
+        if guest.brief is not None:  # Any site may repeat posts when its routes break.
+            max_queued *= 2 * self._study.num_stages
         if isinstance(message, rounds.Train):
             self._expect(site, message := self._revise(site, message))
         elif isinstance(message, rounds.Rollback) and site.is_idle:
@@ -214,6 +219,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         given, now = message.instruction, self.now()
         site.instructed_at = self._heard_at = now
         site.allowance.grant(message, only_sent=True)
+        if self._introductions.brief(site.guest, given):
+            site.allowance.forget_posts()
         if given.saves:
             save = PendingSave([given.step, self._history], given.restores)
             self._checkpoints.pending.setdefault(given.step, save)
@@ -259,6 +266,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
     def _watch_sites(self) -> None:
         """Supplies sites that lack their checkpoint, and gives up on silent ones."""
         self.copies.tick()
+        self._introductions.update([x.guest for x in self._members.values()])
         if self._deliveries:  # The coordinator of rounds has yet to hear of something.
             return
         self._complete_saves()
@@ -344,7 +352,8 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
             return
         self._reception.hub.hold(guest.connection)
         guest.owed.allow(Expected(protocol.Leave.kind))
-        guest.owed.delegate(rounds.Post.kind, allowance.spend)
+        if guest.brief is None:
+            guest.owed.delegate(rounds.Post.kind, allowance.spend)
         guest.owed.delegate(rounds.Contribute.kind, allowance.spend_update)
         if is_new:
             self._note(f"site {self._label(guest.site)} is ready")

@@ -209,7 +209,7 @@ class SiteTransport(ABC, Generic[StudyT, MemberT]):
                 count = 1 if self._config.is_paced else len(site.instruction.shard_ids)
                 losses = [] if loss is None else [loss] * count
                 metrics = {name: [x] * count for name, x in (means or {}).items()}
-                return rounds.Done(losses, converged, replica, metrics)
+                return rounds.Done(losses, converged, replica, metrics, message.posted)
         return message
 
     def _record_checkpoint(self, step: int, history: str, best: int | None) -> None:

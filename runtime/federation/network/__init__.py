@@ -1,8 +1,9 @@
 """Connects sites to their coordinator by gRPC streams under mutual TLS.
 
-Only the coordinator opens a port, and sites dial out to it. This folder carries
-messages without knowing what they mean. Start reading at `hub.py`, the coordinator's
-end, and at `site.py`, a site's end. A connection comes about in these steps:
+The coordinator opens a port, and sites dial out to it. This folder carries messages
+without knowing what they mean. Start reading at `hub.py`, the coordinator's end, and at
+`site.py`, a site's end. `peers.py` uses both between the stages of a pipeline. A
+connection comes about in these steps:
 
 1. `authority.py` creates the run's keys, and issues an invitation (`invitation.py`).
 2. The site *enrols*: it shows the invitation's secret, and gets a certificate for a key

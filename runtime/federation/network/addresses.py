@@ -76,11 +76,12 @@ def name_this_host() -> str:
     return full_name if full_name.startswith(f"{name}.") else name
 
 
-def resolve_listen_address(address: Address) -> list[Address]:
+def resolve_listen_address(address: Address, command: str = "invite") -> list[Address]:
     """Returns the free local IP addresses that `address` stands for.
 
     Each address is tried here first, because gRPC reports success if it can bind any
-    one of them, and gives no reason if it can bind none.
+    one of them, and gives no reason if it can bind none. An error's advice names the
+    `command` that takes a public address.
 
     Raises:
         PortInUseError: If the port is taken on any of them.
@@ -107,7 +108,7 @@ def resolve_listen_address(address: Address) -> list[Address]:
     if not hosts:
         raise SetupError(
             f"{prefix}: this machine does not have that address; {advice}, and give "
-            "the public one to `diamondc invite --address`"
+            f"the public one to `diamondc {command} --address`"
         )
     return [Address(host, address.port) for host in dict.fromkeys(hosts)]
 

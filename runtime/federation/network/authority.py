@@ -278,6 +278,11 @@ class Authority:
         )
         return certificates.encode_key(key), pem, b"".join(roots)
 
+    def sign_server(self, name: str, certificate: str) -> str:
+        """Returns a server's PEM certificate for the key of a site's `certificate`."""
+        key = certificates.read_public_key(certificate.encode())
+        return certificates.sign(name, key, AUTHORITY, self._key).decode()
+
     @contextlib.contextmanager
     def _reading(self, name: str) -> Iterator[None]:
         """Turns an error in reading the file `name` into a `SetupError`."""

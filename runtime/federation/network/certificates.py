@@ -34,10 +34,11 @@ PublicKey = ec.EllipticCurvePublicKey
 
 KEYS_FOLDER = "sites"  # in a run directory
 AUTHORITY, ENROLMENT = "Diamond authority", "Diamond enrolment"
+SERVER_DOMAIN = ".diamond.invalid"  # It has the coordinator and the sites that listen.
 # The coordinator's certificate bears this made-up host name, and sites tell TLS to
 # expect it. The certificate thus works at any address. The name is never looked up in
 # DNS.
-COORDINATOR = "coordinator.diamond.invalid"
+COORDINATOR = f"coordinator{SERVER_DOMAIN}"
 _CURVE = ec.SECP256R1()
 _PEM = serialization.Encoding.PEM
 # Certificates are valid from 1960 to 9999, so that even a machine with a wrong clock
@@ -108,11 +109,11 @@ def make_root(name: str, fingerprint: bytes) -> bytes:
 
 
 def sign(name: str, key: PublicKey, issuer: str, issuer_key: PrivateKey) -> bytes:
-    """Returns a PEM certificate: a server's for `COORDINATOR`, or else a client's."""
+    """Returns a PEM certificate: a server's in `SERVER_DOMAIN`, or else a client's."""
     builder = _describe(name, key, issuer)
     builder = builder.add_extension(x509.BasicConstraints(False, None), critical=True)
     usage = ExtendedKeyUsageOID.CLIENT_AUTH
-    if name == COORDINATOR:
+    if name.endswith(SERVER_DOMAIN):
         usage = ExtendedKeyUsageOID.SERVER_AUTH
         names = x509.SubjectAlternativeName([x509.DNSName(name)])
         builder = builder.add_extension(names, critical=False)

@@ -1,6 +1,6 @@
 """Enrols a site with its invitation, and connects it to the coordinator.
 
-A site only dials out, and opens no port. It keeps a key and a certificate for each
+A site dials out, and needs no open port. It keeps a key and a certificate for each
 invitation in `sites/` of its run directory, and the key never leaves it.
 """
 
@@ -55,6 +55,7 @@ class Identity:
             is verified.
         certificate: The site's own certificate, as PEM.
         key: The site's private key, as PEM.
+        server: The name that the certificate at `address` must have.
     """
 
     site: int
@@ -62,6 +63,15 @@ class Identity:
     root: bytes = field(repr=False)
     certificate: bytes = field(repr=False)
     key: bytes = field(repr=False)
+    server: str = certificates.COORDINATOR
+
+
+class FromPeer(Message, kind="from peer"):
+    """Another site's message, or the end of its stream. This itself is never sent."""
+
+    site: int
+    stream: Stream
+    content: Message | Exception
 
 
 def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identity:
@@ -186,7 +196,7 @@ class _Line:
         self._proxy = proxy = find_proxy(self._address)
         options: rpc.Options = [
             *rpc.list_options(timeout),
-            ("grpc.ssl_target_name_override", certificates.COORDINATOR),
+            ("grpc.ssl_target_name_override", identity.server),
             ("grpc.use_local_subchannel_pool", 1),
             # gRPC's retries are off, since they would keep a copy of all that was sent.
             ("grpc.enable_retries", 0),
@@ -396,6 +406,10 @@ class Connection:
         else:
             self._inbox.put(content)
 
+    def put(self, arrival: FromPeer) -> None:
+        """Has `receive` return what has come from another site, from any thread."""
+        self._inbox.put(arrival)
+
     def has_message(self) -> bool:
         """Returns whether `receive` would return, or raise, without waiting."""
         return not self._inbox.empty()
@@ -411,7 +425,8 @@ class Connection:
         """
         content = self._inbox.get()
         if isinstance(content, Message):
-            self._stream.mark_read()
+            if not isinstance(content, FromPeer):
+                self._stream.mark_read()
             return content
         self._inbox.put(content)  # The next call has to fail in the same way.
         raise self._explain(content)

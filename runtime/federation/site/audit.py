@@ -13,6 +13,7 @@ a line, that line's message was thus never sent.
 import contextlib
 import hashlib
 import threading
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -60,8 +61,11 @@ class AuditLog:
         """Records a message that is about to leave."""
         list(self.record(message))
 
-    def record(self, message: Message) -> Generator[None, None, None]:
-        """Does the same on the thread that iterates, and pauses after each piece."""
+    def record(self, message: Message, to: str = "") -> Generator[None, None, None]:
+        """Does the same on the thread that iterates, and pauses after each piece.
+
+        `to` names the recipient, as in "site 2", unless that is the coordinator.
+        """
         digest, buffers = hashlib.sha256(), encode_message(message)
         for buffer in buffers:
             for start in range(0, len(buffer), _PIECE_BYTES):
@@ -70,11 +74,12 @@ class AuditLog:
         kind = "ready" if isinstance(message, Ready) else message.kind
         size = sum(map(len, buffers))
         fields = {"kind": kind, "bytes": size, "sha256": digest.hexdigest()}
+        fields["to"] = to or self._address
         self._write(SENT, fields, is_durable=kind in _DURABLE_KINDS)
 
     def _write(self, event: str, fields: Event, *, is_durable: bool) -> None:
         with self._lock, wrap_os_errors(self._problem, RunError):
-            self._log.write(event, {**fields, "to": self._address})
+            self._log.write(event, {**fields, "to": fields.get("to", self._address)})
             if is_durable:
                 self._log.sync()
 
@@ -92,8 +97,9 @@ def copy_consents(source: Path, run_dir: Path) -> None:
 
 
 def summarize_audit(run_dir: Path) -> dict[str, Any]:
-    """Returns a log's consents, its totals by kind, and its count of damaged lines."""
+    """Returns a log's consents, totals by kind and by peer, and damaged lines."""
     path, consents, sent = run_dir / AUDIT_FILE, [], dict[str, Any]()
+    peers = Counter[str]()
     if not path.is_file():
         raise SetupError(f"there is no {path}: name the run directory of a `join`")
     with wrap_os_errors(f"{path} cannot be read"), path.open("rb") as lines:
@@ -111,5 +117,8 @@ def summarize_audit(run_dir: Path) -> dict[str, Any]:
                     row["messages"] += 1
                     row["bytes"] += size
                     row["last"] = time
+                    if (to := str(event.get("to"))).startswith("site "):
+                        peers[to] += size
     num_read = len(consents) + sum(row["messages"] for row in sent.values())
-    return {AGREED: consents, SENT: sent, "damaged_lines": max(num_lines - num_read, 0)}
+    damaged = max(num_lines - num_read, 0)
+    return {AGREED: consents, SENT: sent, "damaged_lines": damaged, "peers": peers}

@@ -14,12 +14,13 @@ from diamond.compiler.step.task import SQUARED_NORM
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.federation import disclosure, model_transfer
 from diamond.runtime.federation.disclosure import describe_model, describe_study
+from diamond.runtime.federation.network.peers import Port
 from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.protocol import Offer
 from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import Earlier
-from diamond.runtime.federation.stages.disclosure import COPIES, OPTIONAL
+from diamond.runtime.federation.stages.disclosure import COPIES, DIRECT, OPTIONAL
 from diamond.runtime.hub.imported.folder import Listing
 
 
@@ -31,6 +32,7 @@ class ConsentDialog:
         audit: The log that has the earlier consents, and receives the new ones.
         ask: As `JoinOptions.ask_consent`.
         who: The person or account that agrees, for the log.
+        port: The port that the user wants to open to the site's neighbors, if any.
 
     Attributes:
         text: The text of the offered scheme.
@@ -46,7 +48,9 @@ class ConsentDialog:
         audit: AuditLog,
         ask: Callable[[str, Earlier], str | None],
         who: str,
+        port: Port | None = None,
     ) -> None:
+        self._port = port
         self._site, self._address = identity.site, identity.address
         self._audit, self._ask, self._who = audit, ask, who
         self.text, self._run = "", ""
@@ -99,6 +103,9 @@ class ConsentDialog:
         """Returns once the log has the site's consent to all that will leave."""
         text = describe_study(scheme, self._site, self._address, preview, policies)
         text += describe_model(self.listing, "which this site has")
+        if port := self._port:
+            text += f"\n\nthis site listens on {port.listen}, and the coordinator "
+            text += f"tells its neighbors to dial {port.address}"
         preprocessing = preview[0].fingerprint.preprocessing if preview else {}
         names = consent.list_names(scan, preprocessing)
         run, digest = self._run, self.digest
@@ -108,7 +115,8 @@ class ConsentDialog:
         # since the run should not stop and ask for what training does not need.
         full_text = text
         for line in (*OPTIONAL, norms.get(SQUARED_NORM)):
-            if earlier and line and f"\n  {line}" not in earlier.get("text", ""):
+            is_optional = line and not (port and line == DIRECT)
+            if earlier and is_optional and f"\n  {line}" not in earlier.get("text", ""):
                 text = text.replace(f"\n  {line}", "")
         is_lower = consent.covers_lower_rate(text, names, earlier)
         # A stage whose user has to agree to another scheme anyway is offered all lines.

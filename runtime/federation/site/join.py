@@ -236,6 +236,8 @@ class _Site:
         num_hosts, has_policy = state.dialog.hosts, bool(state.options.policies)
         hosted, num_sites = check_site_scheme(scheme, num_hosts, has_policy=has_policy)
         require(site < num_sites, f"a scheme that has no site {site}")
+        if state.options.port and not hosted:
+            raise SetupError("only the stages of a pipeline can --listen: omit it")
         if state.options.branch_from:
             check_branch_support(scheme, "serve", SetupError, has_policy)
         if state.options.data_root:

@@ -21,9 +21,10 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Array, Message, RawMessage
 from diamond.runtime.actors.rounds.protocol import Contribute, Post, Train
 from diamond.runtime.federation.memo import keep_news
-from diamond.runtime.federation.network.site import Connection
+from diamond.runtime.federation.network.site import Connection, FromPeer
+from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.parcel_protocol import ParcelPiece
-from diamond.runtime.federation.protocol import QuotaError, decode_at_site
+from diamond.runtime.federation.protocol import Brief, QuotaError, decode_at_site
 from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.policy.daily_limit import charge_bytes
@@ -80,12 +81,19 @@ class Meter:
 
 
 class MeteredLink:
-    """A `Link` that sends only what a `Meter` allows, and logs it first."""
+    """A `Link` that sends only what a `Meter` allows, and logs it first.
+
+    Attributes:
+        peers: The streams to other sites, whose bytes count too. The caller sets them.
+        brief: The fields of the latest instruction, if that has come as a `Brief`.
+    """
 
     def __init__(self, connection: Connection, meter: Meter, audit: AuditLog) -> None:
         self._connection, self._meter, self._audit = connection, meter, audit
         self._earlier_bytes = meter.num_bytes
         self._memo: dict[str, Any] = {}
+        self.peers: dict[Stream, int] = {}
+        self.brief: dict[str, Any] = {}
         self._lock = threading.Lock()
         # This writes the latest line that has been left to the connection's thread.
         self._line: Generator[None, None, None] | None = None
@@ -93,7 +101,8 @@ class MeteredLink:
     @property
     def num_bytes(self) -> int:
         """The run's total as the connection has counted it, without queued messages."""
-        return self._earlier_bytes + self._connection.num_sent_bytes
+        direct = sum(x.num_sent_bytes for x in self.peers.copy())
+        return self._earlier_bytes + self._connection.num_sent_bytes + direct
 
     def send(self, message: Message) -> None:
         """Queues a message from any thread, or raises `QuotaError`.
@@ -113,6 +122,23 @@ class MeteredLink:
             else:
                 self._audit.add_message(message)
                 self._connection.send(message)
+
+    def send_to_peer(self, stream: Stream, site: int, message: Message) -> None:
+        """Does as `send` on another site's stream, which ends if the log fails."""
+        with self._lock:
+            so_far = max(self._meter.num_bytes, self.num_bytes)
+            self._meter.reserve(so_far + stream.transfers.estimate_sent_bytes(message))
+            stream.send(message, self._audit.record(message, f"site {site}"))
+
+    def settle_peer(self, stream: Stream) -> None:
+        """Removes a stream that has ended from `peers`, and keeps its count."""
+        with self._lock:
+            self.peers.pop(stream, None)
+            self._earlier_bytes += stream.num_sent_bytes
+
+    def put(self, arrival: FromPeer) -> None:
+        """Has `receive` return what has come from another site."""
+        self._connection.put(arrival)
 
     def log_block(self, kind: str, block: Array) -> None:
         """Logs bytes that are about to leave in many pieces, as if in one message."""
@@ -154,6 +180,10 @@ class MeteredLink:
     def receive(self) -> Message:
         """Waits for the coordinator's next message, decodes it, and keeps any memo."""
         message = decode_at_site(self._connection.receive())
+        if isinstance(message, Brief):
+            self.brief = self.brief | message.news | {"kind": Train.kind}
+            message = decode_at_site(RawMessage(self.brief))
+            self.brief = message.header  # This leaves out any unknown keys.
         if isinstance(message, Train) and message.memo:
             keep_news(self._meter.run_dir, self._memo, message.memo)
         return message

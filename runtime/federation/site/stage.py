@@ -3,7 +3,8 @@
 The site's training loop is that of `actors/rounds/member.py`. It talks to the
 coordinator through these links, wrappers that each do one job and pass a message on:
 
-    ProgressLink -> PaceLink -> StageGuard -> LeavingLink -> CopyLink -> MeteredLink
+    ProgressLink -> PaceLink -> StageGuard -> LeavingLink -> CopyLink -> SiteRoutes
+    -> MeteredLink
 """
 
 import dataclasses
@@ -31,6 +32,7 @@ from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.pace import PaceLink
 from diamond.runtime.federation.site.progress import ProgressLink
+from diamond.runtime.federation.site.routes import SiteRoutes
 from diamond.runtime.federation.site.stage_duties import SiteStageDuties
 from diamond.runtime.federation.site.stage_guard import StageGuard
 from diamond.runtime.federation.site.state import SiteState
@@ -169,9 +171,10 @@ class StageSite:
         """Trains to the end, hands the stage in, and returns the run's result."""
         own = self.study, self._site, self._store
         may_copy = COPIES in self._state.dialog.optional
-        copying = CopyLink(link, *own, may_copy, self._progress.note)
-        with copying.serving():
-            finish = self._train(link, copying)
+        routes = SiteRoutes(link, self.study, self._state)
+        copying = CopyLink(link, *own, may_copy, self._progress.note, routes)
+        with copying.serving(), routes.connecting():
+            finish = self._train(link, routes, copying)
             self._state.keep_result(None)
             copying.send(protocol.HasModel(0))
             is_dismissed = isinstance(copying.receive(), protocol.Bye)
@@ -189,7 +192,9 @@ class StageSite:
         round_length = max(self.study.find_round_end(0), 1)
         return PaceLink(guard, kinds, round_length, metered.measure_rate)
 
-    def _train(self, link: MeteredLink, copying: CopyLink) -> protocol.Finish:
+    def _train(
+        self, link: MeteredLink, routes: SiteRoutes, copying: CopyLink
+    ) -> protocol.Finish:
         """Trains until the coordinator tells the run's result."""
         study, site, progress = self.study, self._site, self._progress
         saved, norms = self._store.list_histories, self._state.dialog.norms
@@ -197,6 +202,7 @@ class StageSite:
             copying, progress.note, is_stage=True, end_hold=link.end_hold
         )
         guard = StageGuard(leaving, study, site, saved, norms=norms)
+        routes.is_due = guard.is_due
         watched = ProgressLink(self._time_steps(guard, link), study, self._state)
         duties = partial(
             SiteStageDuties, study, self._store, lambda: guard.history, progress
@@ -212,7 +218,7 @@ class StageSite:
                 explain_out_of_memory(lambda: self._own.plan, is_stage=True),
             ):
                 while True:
-                    member.run(watched, link.has_message)
+                    member.run(watched, routes.has_message)
                     # This site has ended. But if another is lost before it has too, all
                     # return to their last checkpoint.
                     while not isinstance(watched.receive(), Rollback):

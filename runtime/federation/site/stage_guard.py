@@ -40,6 +40,10 @@ class StageGuard(GuardedLink[StageStudy]):
                 raise NonFiniteLossError(f"the loss of step {step} is huge", step)
         super().send(message)
 
+    def is_due(self, post: rounds.Post) -> bool:
+        """Returns whether a post's instruction has come, which it may overtake."""
+        return self._allowance.is_due(post)
+
     def _check(self, message: Message) -> None:
         match message:
             case rounds.Train(given):

@@ -21,6 +21,7 @@ from diamond.runtime.federation.base_copies import BaseCopy
 from diamond.runtime.federation.branches import check_origin
 from diamond.runtime.federation.disclosure import AnyPreview
 from diamond.runtime.federation.inputs import check_tokenizer
+from diamond.runtime.federation.network.peers import Port
 from diamond.runtime.federation.network.site import Identity
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import DeclinedError, Offer, check_plugins
@@ -56,6 +57,7 @@ class JoinOptions:
         data_root: A directory or a bucket's folder that takes the place of `root`.
         branch_from: The site's checkpoint of another run, from which this one starts.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
+        port: Where a stage lets its neighbors connect. By default, it opens no port.
     """
 
     root: Path
@@ -70,6 +72,7 @@ class JoinOptions:
     data_root: str | None = None
     branch_from: Path | None = None
     profiles: bool = False
+    port: Port | None = None
 
 
 class SiteState:
@@ -109,7 +112,7 @@ class SiteState:
             self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
         self.audit = AuditLog(run.path, identity.address, stack)
         self.dialog = ConsentDialog(
-            identity, self.audit, options.ask_consent, options.who
+            identity, self.audit, options.ask_consent, options.who, options.port
         )
         self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None

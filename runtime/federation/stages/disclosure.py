@@ -46,9 +46,14 @@ COPIES = (
     "of what this stage has trained, with its optimizer and any tokenizer, which the "
     "coordinator keeps, and may pass on to another site"
 )
+DIRECT = (
+    "if this site or a neighboring stage offers an address: the same messages directly "
+    "to that neighbor, who then sees this machine's address; also those from other "
+    "sites that are meant for both, and to the coordinator the rates of these links"
+)
 # A run can do without what these lines name, so a site whose stored consent lacks one
 # sends none of it. A line is recognized by its wording, which must therefore stay.
-OPTIONAL = (COPIES, PACE)
+OPTIONAL = (COPIES, PACE, DIRECT)
 
 
 def list_stage_disclosures(study: StageStudy, site: int) -> list[str]:

@@ -22,7 +22,7 @@ from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.runtime.actors.messages import DTYPES, Layouts, is_count
-from diamond.runtime.actors.rounds.protocol import Instruct, Instruction
+from diamond.runtime.actors.rounds.protocol import Instruct, Instruction, Post
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.data.compact import list_packed_layouts
@@ -295,6 +295,14 @@ class Allowance:
                 raise ValueError("sent a `post` that no step calls for")
             if not left.popleft().fits(layouts):
                 raise ValueError(f"sent `{topic}` with other arrays than the plan has")
+
+    def is_due(self, post: Post) -> bool:
+        """Returns whether the instructions call for another post on this route."""
+        return bool(self._left.get(Route(post.sender, post.to, post.topic)))
+
+    def forget_posts(self) -> None:
+        """Stops waiting for posts, at a coordinator that they may bypass."""
+        self._left.clear()
 
     @property
     def owes_activations(self) -> bool:

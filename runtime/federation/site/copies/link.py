@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from diamond.runtime.actors.messages import FieldError, Message, to_typed
 from diamond.runtime.actors.rounds.protocol import Train
+from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation import parcel_protocol as wire
@@ -36,6 +37,7 @@ class CopyLink:
         store: The site's checkpoints.
         may_copy: Whether the site has agreed to send more than the final model.
         note: Receives messages for the user.
+        routes: Lies on `link`, and carries the training thread's messages if given.
     """
 
     def __init__(
@@ -46,7 +48,9 @@ class CopyLink:
         store: SiteStore,
         may_copy: bool,
         note: NoteFn,
+        routes: Link | None = None,
     ) -> None:
+        self._routes = routes or link
         self._link, self._study, self._store = link, study, store
         self._may_copy, self._note = may_copy, note
         self._replica, stage = divmod(site, study.num_stages)
@@ -85,11 +89,11 @@ class CopyLink:
         """Forwards a message."""
         self._is_waiting |= isinstance(message, protocol.SiteReady)
         self._courier.step_bytes += message.num_bytes
-        self._link.send(message)
+        self._routes.send(message)
 
     def receive(self) -> Message:
         """Returns the next message that is not about a parcel."""
-        while isinstance(message := self._link.receive(), wire.ParcelMessage):
+        while isinstance(message := self._routes.receive(), wire.ParcelMessage):
             require(not isinstance(message, wire.AskParcel), "other parameters")
             require(self._is_waiting, "the use of a foreign model")
             with wrap_os_errors("the stage cannot be stored", RunError):

@@ -1,0 +1,220 @@
+"""Keeps a site's streams to its neighbors, with a `Hub` and with `Connection`s.
+
+The coordinator tells a site of each neighbor with a `Card`. A site that has offered an
+address runs a hub, which admits exactly the certificates on those cards. A site's own
+certificate is only a client's, so the coordinator signs a server's for the same key.
+That has a random name, which the neighbors get on their card and demand when they dial.
+The name is new for each connection to the coordinator, so a site that has been revoked
+cannot use its old certificate, and no stream joins the sites of two coordinators.
+"""
+
+import contextlib
+import math
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.network import addresses
+from diamond.runtime.federation.network.errors import ClosedError, RefusedError
+from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.site import Connection, FromPeer, Identity
+from diamond.runtime.federation.network.stream import Stream
+
+# The pause between two attempts doubles from the first of these to the second. It never
+# shrinks again, since each failure of a link can hold up a step for a whole timeout.
+MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 300.0
+
+
+class Port(NamedTuple):
+    """The `HOST:PORT` on which a site listens, and the one that its neighbors dial."""
+
+    listen: str
+    address: str
+
+
+def choose_port(listen: str, address: str | None) -> Port:
+    """Returns the port for the options of `join`, or raises `SetupError`."""
+    local, public = map(addresses.parse_address, (listen, address or listen))
+    if public.is_wildcard and not address:
+        public = public._replace(host=addresses.name_this_host())
+    if public.is_wildcard or not (local.port and public.port):
+        raise SetupError(
+            f"no site can connect to {public if local.port else local}: give a port "
+            "other than 0, and in --address this machine as other sites see it"
+        )
+    addresses.resolve_listen_address(local, "join")
+    return Port(str(local), str(public))
+
+
+class Card(NamedTuple):
+    """A site's PEM certificate, its address or an empty text, and its server's name."""
+
+    certificate: str
+    address: str
+    name: str
+
+
+def has_answered(stream: Stream) -> bool:
+    """Returns whether a frame has ever come on a stream."""
+    return stream.hold.contact[0] > -math.inf
+
+
+@dataclass
+class PeerStreams:
+    """Dials and admits the sites whose cards it has, until it is closed.
+
+    It also stands in for the `Authority` of the site's hub, with its last five methods.
+
+    Attributes:
+        identity: The site's key and certificates.
+        num_sites: The number of sites in the run.
+        timeout: Seconds of silence after which a stream ends.
+        check: Like that of a `Connection`, but first gets the neighbor's number.
+        deliver: Gets each message and the end of each stream, and must not block.
+        note: Receives lines for the user, on any thread.
+        cards: The present neighbors, by site.
+        streams: Each stream's site, until the owner has dealt with the stream's end.
+        problems: Why each site could not be dialed, or its latest stream has ended.
+    """
+
+    identity: Identity
+    num_sites: int
+    timeout: float
+    check: Callable[[int, dict[str, Any], Layouts], None]
+    deliver: Callable[[FromPeer], None]
+    note: Callable[[str], None]
+    cards: Mapping[int, Card] = field(default_factory=dict)
+    streams: dict[Stream, int] = field(default_factory=dict)
+    problems: dict[int, str] = field(default_factory=dict)
+    _certificate: str = ""
+    _stack: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    _changed: threading.Condition = field(default_factory=threading.Condition)
+
+    def listen(self, address: str, certificate: str) -> None:
+        """Opens the port with a server's certificate, or raises `SetupError`."""
+        if not self._certificate:
+            self._certificate = certificate
+            self._stack.enter_context(_PeerHub(self, address))
+
+    def update(self, cards: Mapping[int, Card]) -> None:
+        """Shuts out each site whose card is gone or has changed, and dials new ones."""
+        with self._changed:
+            former, self.cards = self.cards, cards
+            for stream, site in self.streams.copy().items():
+                if cards.get(site) != former.get(site):
+                    stream.end(ClosedError())
+            self._changed.notify_all()
+        for site, card in cards.items():
+            if card.address and card != former.get(site):
+                thread = threading.Thread(target=self._dial, args=(site, card))
+                thread.daemon = True
+                thread.start()
+                self._stack.callback(thread.join)
+
+    def close(self) -> None:
+        """Ends all streams, and closes any port."""
+        self.update({})
+        self._stack.close()
+
+    def find(self, site: int) -> Stream | None:
+        """Returns the oldest open stream on which a site has answered, if any."""
+        own = (x for x, y in self.streams.copy().items() if y == site and not x.ending)
+        return next(filter(has_answered, own), None)
+
+    def add(self, stream: Stream, site: int, proof: str) -> None:
+        """Takes a stream, and ends it if the site's card no longer has `proof`."""
+        with self._changed:
+            if not stream.ending:
+                self.streams[stream] = site
+            if proof not in self.cards.get(site, ()):
+                stream.end(ClosedError())
+
+    def _dial(self, site: int, card: Card) -> None:
+        """Dials a site whenever it has no stream, for as long as its card is valid."""
+        pause = MIN_PAUSE_SECONDS
+        # If both listen, the earlier site gets a head start, since one stream will do.
+        wait = 4 * pause if self._certificate and site < self.identity.site else 0.0
+        while True:
+            with self._changed:
+                if self._changed.wait_for(lambda: self.cards.get(site) != card, wait):
+                    return
+            try:
+                if not self.find(site):
+                    _PeerConnection(self, site, card)
+            except (ConnectionError, SetupError) as error:
+                # The advice that follows the cause is about reaching a coordinator.
+                cause = str(error).partition(";")[0]
+                self.problems[site] = cause.replace("the coordinator", "it")
+            if stream := self.find(site):
+                stream.wait_for_end()
+            wait, pause = pause, min(2 * pause, MAX_PAUSE_SECONDS)
+
+    def list_admitted(self) -> dict[bytes, int]:
+        """Returns the neighbors' certificates, each with its site."""
+        return {card.certificate.encode(): site for site, card in self.cards.items()}
+
+    def make_server_credentials(self) -> tuple[bytes, bytes, bytes]:
+        """Returns the site's key, its certificate as a server, and the run's root."""
+        return self.identity.key, self._certificate.encode(), self.identity.root
+
+    def enroll(self, secret: bytes, request: bytes) -> tuple[int, bytes]:
+        """Refuses, since only a coordinator takes invitations."""
+        raise RefusedError("this is a site, and takes no invitations")
+
+    def label(self, site: int) -> str:
+        """Returns a site's number, since sites do not learn each other's names."""
+        return str(site)
+
+    def record_port(self, port: int) -> None:
+        """Tells the user that the port is open."""
+        self.note(f"port {port} is open to this site's neighbors")
+
+
+class _PeerHub(Hub):
+    """A hub that hands its streams and their messages to `PeerStreams`."""
+
+    def __init__(self, peers: PeerStreams, listen: str) -> None:
+        def check(_: int, site: int, header: dict[str, Any], layouts: Layouts) -> None:
+            peers.check(site, header, layouts)
+
+        gate: Any = peers
+        super().__init__(
+            gate, listen, check=check, timeout=gate.timeout, note=gate.note
+        )
+        self._peers = peers
+
+    def _identify(self, certificate: bytes) -> int:
+        if (site := self._peers.list_admitted().get(certificate)) is None:
+            raise RefusedError("the caller is no present neighbor in this run")
+        return site
+
+    def _admit(self, site: int, certificate: bytes) -> None:
+        super()._admit(site, certificate)
+        self._peers.add(self._latest[site], site, certificate.decode())
+
+    def _deliver(self, number: int, site: int, content: Message | Exception) -> None:
+        self._peers.deliver(FromPeer(site, self._connections[number].stream, content))
+        if isinstance(content, Exception):
+            del self._connections[number]
+
+
+class _PeerConnection(Connection):
+    """A connection that hands its stream and its messages to `PeerStreams`."""
+
+    def __init__(self, peers: PeerStreams, site: int, card: Card) -> None:
+        self._peers, self._site = peers, site
+        identity = replace(peers.identity, address=card.address, server=card.name)
+        super().__init__(identity, peers.timeout, partial(peers.check, site))
+
+    def _dial(self, key: str) -> Any:
+        line = super()._dial(key)
+        # The stream is added before it has an answer, so that closing can end the wait.
+        self._peers.add(self._stream, self._site, self._identity.server)
+        return line
+
+    def _deliver(self, content: Message | Exception) -> None:
+        self._peers.deliver(FromPeer(self._site, self._stream, content))
