@@ -53,6 +53,7 @@ class Sections:
     statistics, by name, with a single block under `blocks`. `x` lists the activations
     that pass from one block to the next. If `function` calls the model several times,
     it lists those of every call. `function` itself takes all blocks, at `path`.
+    `LoopSettings` explains `folds_encoder`.
     """
 
     def __init__(
@@ -61,7 +62,9 @@ class Sections:
         layers: Params,
         num_blocks: int,
         path: str = BLOCKS,
+        folds_encoder: bool = False,
     ) -> None:
+        self._settings = LoopSettings(folds_encoder=folds_encoder)
         self._function, self._names = function, list(map(str, range(num_blocks)))
         self._shapes, self._path = jax.eval_shape(lambda tree: tree, layers), path
 
@@ -120,9 +123,10 @@ class Sections:
         def run(layers: Params, batch: Batch) -> Any:
             params = join_trees(make_zeros(self._shapes), layers)
             params = {**params, BLOCKS: dict.fromkeys(self._names, params[BLOCKS])}
-            with configure_loop(
-                LoopSettings(replace_blocks=replace, block_index=index)
-            ):
+            settings = self._settings._replace(
+                replace_blocks=replace, block_index=index
+            )
+            with configure_loop(settings):
                 return self._function(lower_blocks(params, self._path), batch)
 
         traced, shapes = jax.make_jaxpr(run, return_shape=True)(layers, batch)

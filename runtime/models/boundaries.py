@@ -140,15 +140,15 @@ class Boundary(nnx.Module):
     def encode(self, y: jax.Array, origin: Origin, rows: TokenRows) -> jax.Array:
         """Returns the narrow tensor, given the output `y` of a segment's last block."""
         if origin.narrow is None:
-            return _multiply(y - origin.wide, self.encoder[...])
+            return project(y - origin.wide, self.encoder[...])
         added = (y - origin.wide) * rows.encoder_gates
-        return origin.narrow + _multiply(added, _add_basis(self.encoder[...]))
+        return origin.narrow + project(added, _add_basis(self.encoder[...]))
 
     def decode(self, z: jax.Array, rows: TokenRows) -> tuple[jax.Array, Origin]:
         """Returns the input of the next segment's first block, and its origin."""
         if rows.decoder_gates is None:
-            return rows.anchors + _multiply(z, self.decoder[...]), Origin(rows.anchors)
-        decoded = _multiply(z, _add_basis(self.decoder[...].T).T)
+            return rows.anchors + project(z, self.decoder[...]), Origin(rows.anchors)
+        decoded = project(z, _add_basis(self.decoder[...].T).T)
         x = rows.anchors + decoded * rows.decoder_gates
         return x, Origin(x, z)
 
@@ -169,6 +169,7 @@ def _add_basis(learned: jax.Array) -> jax.Array:
     return (change + basis).astype(learned.dtype)
 
 
-def _multiply(x: jax.Array, matrix: jax.Array) -> jax.Array:
+def project(x: jax.Array, matrix: jax.Array) -> jax.Array:
+    """Returns `x @ matrix`, for any number of leading dims."""
     # XLA's CPU backend computes the weight gradient faster in 2D.
     return (x.reshape(-1, len(matrix)) @ matrix).reshape(*x.shape[:-1], -1)

@@ -156,6 +156,13 @@ class Dense(nnx.Module):
         # An optional correction to the product, which `add_adapters` sets for LoRA.
         self.adapter: Callable[[jax.Array], jax.Array] | None = nnx.data(None)
 
+    @property
+    def is_bare_product(self) -> bool:
+        """Whether the layer only multiplies by a whole kernel that is not packed."""
+        extras = self.bias, self.adapter, self.row_group, self.column_group
+        is_packed = isinstance(self.kernel, PackedParam)
+        return not is_packed and all(x is None for x in extras)
+
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[..., *in_shape]` to `[..., *out_shape]`."""
         if self.column_group is not None:

@@ -15,7 +15,16 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.bottleneck import Origin, pad_channels
+from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
 from diamond.runtime.models.boundaries import Boundary, TokenRows
+
+
+class FoldedInput(NamedTuple):
+    """The input `x` of a block that returns `(y - anchor) @ encoder`, and not y."""
+
+    x: jax.Array
+    anchor: jax.Array
+    encoder: jax.Array
 
 
 class Segments(NamedTuple):
@@ -83,6 +92,12 @@ class Segments(NamedTuple):
         enters = (offset == 0) & (segment > 0)
         leaves = (offset == self.every - 1) & (segment < len(self.boundaries))
         x = _apply_if(enters, lambda _: begin()[0], self.close_stream(x))
+        # A gate lies between the last product and the encoder, and differs by token.
+        is_foldable = leaves is True and not (self._num_carried or isinstance(x, tuple))
+        if is_foldable and get_loop_settings().folds_encoder:
+            encoder = self.boundaries[segment][0].encoder[...]
+            sent = apply_block(FoldedInput(x, begin()[1].wide, encoder))
+            return pad_channels(sent, stream.shape[-1])
         y = _apply_if(self._num_carried > 0, carry, apply_block(x))
         return _apply_if(leaves, leave, y)
 

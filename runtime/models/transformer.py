@@ -27,7 +27,12 @@ from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.blocks import BlockCall, apply_blocks
-from diamond.runtime.models.boundaries import Boundary, TokenRows, count_boundaries
+from diamond.runtime.models.boundaries import (
+    Boundary,
+    TokenRows,
+    count_boundaries,
+    project,
+)
 from diamond.runtime.models.factored_logits import (
     FactoredLogits,
     FrozenLogits,
@@ -42,7 +47,7 @@ from diamond.runtime.models.layers import (
     make_head,
     make_normal_param,
 )
-from diamond.runtime.models.segments import Segments
+from diamond.runtime.models.segments import FoldedInput, Segments
 
 # Initial scale of a tied embedding, as in GPT-2. The untied scale of 1 would give far
 # too large logits.
@@ -72,14 +77,18 @@ class FeedForward(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape."""
+        return self.down(self.compute_hidden(x))
+
+    def compute_hidden(self, x: jax.Array) -> jax.Array:
+        """Returns the input of the last product."""
         up = self.up(x)
         if self.is_gated:
             gate, up = unstack(up, up.ndim - 2)
-            return self.down(jax.nn.silu(gate) * up)
+            return jax.nn.silu(gate) * up
         # On CPUs, storing the tanh for the backward pass takes a pass over memory of
         # its own, which costs more than computing it again.
         gelu = jax.checkpoint(jax.nn.gelu) if is_traced_for_cpu() else jax.nn.gelu
-        return self.down(gelu(up))
+        return gelu(up)
 
 
 def lookup_embeddings(
@@ -150,11 +159,28 @@ class TransformerBlock(BlockBase):
         self.mlp = FeedForward(config, axes)
 
     def __call__(
-        self, x: jax.Array, document_ids: jax.Array | None = None
+        self, x: jax.Array | FoldedInput, document_ids: jax.Array | None = None
     ) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape; see `Attention`."""
+        if isinstance(x, FoldedInput):
+            return self._apply_folded(x, document_ids)
         x = self.attend(x, document_ids)
         return x + self.apply_dropout(self.mlp(self.mlp_norm(x)))
+
+    def _apply_folded(
+        self, inputs: FoldedInput, document_ids: jax.Array | None
+    ) -> jax.Array:
+        """Applies the block and an encoder E, with `h (D E)` in place of `(h D) E`."""
+        x, anchor, encoder = inputs
+        width, narrow_width = encoder.shape
+        num_tokens = x.size // width
+        is_cheaper = narrow_width * (width + num_tokens) < width * num_tokens
+        if self.drop is not None or not (is_cheaper and self.mlp.down.is_bare_product):
+            return project(self(x, document_ids) - anchor, encoder)
+        x = self.attend(x, document_ids)
+        hidden = self.mlp.compute_hidden(self.mlp_norm(x))
+        folded = self.mlp.down.kernel[...] @ encoder
+        return project(x - anchor, encoder) + project(hidden, folded)
 
 
 class TransformerModule(nnx.Module):

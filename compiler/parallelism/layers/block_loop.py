@@ -69,6 +69,8 @@ class LoopSettings(NamedTuple):
         compares_blocks: Whether to verify that all blocks compute one function.
         block_index: The block for which `replace_blocks` calls its function. It may be
             traced, and matters only to bottlenecks and to PyTorch's models.
+        folds_encoder: Whether that block's last product may be merged with the encoder
+            of a bottleneck after it, which saves work and changes only the rounding.
     """
 
     is_enabled: bool = True
@@ -76,6 +78,7 @@ class LoopSettings(NamedTuple):
     replace_blocks: Callable[[Any, Tree], Tree] | None = None
     compares_blocks: bool = False
     block_index: Any = 0
+    folds_encoder: bool = False
 
 
 _settings: ContextVar[LoopSettings | None] = ContextVar("block_loop", default=None)
