@@ -31,21 +31,38 @@ parameters, and at least 256. An anchor is then the sum of two rows:
 Since m and m - 1 have no common factor, no two of the first m (m - 1) tokens get the
 same pair. Some 720 rows thus tell 128,000 tokens apart.
 
+With `gated = true`, the token also chooses which k directions pass, and nothing more is
+sent. With * for the product of each pair of elements, and z_(-1) = 0:
+
+    z_s = z_(s-1) + ((y_s - x_s) * (1 + 4 G_s[t])) (B + E_s / 10)
+    x_(s+1) = a_(s+1) + (z_s (B^T + D_s / 10)) * (1 + 4 H_s[t])
+
+The gates G_s and H_s are tables like T_s. The narrow tensor has an identity path
+through all segments, so a segment need not learn to pass on what it has received. All
+boundaries therefore start alike: G, H, E and D are zero, and B is a fixed basis of
+cosines. Under Muon and Adam, the factors let the gates learn at four times the rate of
+the blocks, and the projections at a tenth.
+
+Gated boundaries may add 5 % to the parameters. Of the rows that this leaves beside E
+and D, the anchors get three fifths, and each gate one fifth. A gate with fewer rows
+than tokens is a sum of two rows, as above, and has no factor of 4. Only a small model
+with few tokens exceeds the percentage, since it gets up to 256 rows in each table.
+
 The boundaries belong to the model, which computes the same function on any mesh. A
 pipeline cuts only at boundaries, so each of its chunks must consist of whole segments.
 
 Cost: between stages, a token takes k values forward and k backward instead of W. The
-model needs more steps for the same loss, and the more so the smaller k is. On the mesh
-engine, all stages hold the parameters of all boundaries, whose gradients are
-all-reduced once per step with those of the embedding and the head. That sum is thus
-larger than without boundaries, and no codec of the pipeline applies to it. It does not
-grow with the batch, so the traffic shrinks by nearly W / k only if a step has many
-tokens. With few, it shrinks little or even grows. `diamondc explain` lists both kinds
-of message. Stages on hosts of their own hold only their halves of two boundaries, and
-send no such sum.
+model needs more steps for the same loss, and the more so the smaller k is. Gates
+remove most of that cost under Muon. On the mesh engine, all stages hold the parameters
+of all boundaries, whose gradients are all-reduced once per step with those of the
+embedding and the head. That sum is thus larger than without boundaries, and no codec of
+the pipeline applies to it. It does not grow with the batch, so the traffic shrinks by
+nearly W / k only if a step has many tokens. With few, it shrinks little or even grows.
+`diamondc explain` lists both kinds of message. Stages on hosts of their own hold only
+their halves of two boundaries, and send no such sum.
 
-Special cases: with k = W and anchors that equal the embedding, a new model computes
-what the model without boundaries does.
+Special cases: with k = W and anchors that equal the embedding, a new ungated model
+computes what the model without boundaries does.
 
 Pitfalls: the weights of a model without boundaries are of no use to one with them, and
 `transformers` has no such architecture. A run therefore exports a `.safetensors` file,
@@ -57,7 +74,11 @@ decentralized training with communication-efficient model parallelism", arXiv
 that embedding is fixed and all layers write into one subspace, whereas here each
 boundary learns its own. Shi, Mudigere, Naumov, Yang, "Compositional embeddings using
 complementary partitions for memory-efficient recommendation systems", arXiv 1909.02107,
-2020, for the tables that are indexed by remainders.
+2020, for the tables that are indexed by remainders. Janson, Oyallon, Belilovsky,
+"Learned subspace compression for communication-efficient pipeline parallelism" (MAPL),
+arXiv 2606.05484, 2026, for anchors in each stage and projections that learn slowly
+beside Muon. Aboudib, Lopez Portillo, Brady, Cruz, "ResBM: residual bottleneck models
+for low-bandwidth pipeline parallelism", arXiv 2604.11947, 2026, for the identity path.
 """
 
 from collections.abc import Callable

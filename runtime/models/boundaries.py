@@ -34,17 +34,46 @@ def count_boundaries(config: Transformer) -> int:
 
 
 def count_anchor_rows(config: Transformer, vocab_size: int) -> int:
-    """Returns the number of rows in each boundary's table of anchors.
+    """Returns the number of rows in an ungated boundary's table of anchors.
 
     The result is the shape of a stored parameter, so it must not depend on the mesh,
-    and the formula must never change. It leaves out norms, biases, learned positions
-    and further experts, which can only make the boundaries' share smaller.
+    and the formula must never change.
 
     Example:
         >>> from diamond.dsl.vocabulary import Bottleneck
         >>> config = Transformer(layers=8, width=1024, boundary=Bottleneck(32))
         >>> count_anchor_rows(config, 256), count_anchor_rows(config, 128_000)
         (256, 1594)
+    """
+    rows = _count_spare_rows(config, vocab_size, MAX_ADDED_PERCENT)
+    return min(vocab_size, max(rows, MIN_ANCHOR_ROWS))
+
+
+def count_gated_rows(config: Transformer, vocab_size: int) -> tuple[int, int]:
+    """Returns the rows of a gated boundary's anchors, and those of each of its gates.
+
+    These are shapes of stored parameters too. The anchors get the most, since they must
+    tell all tokens apart, whereas tokens may well share a gate.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Bottleneck
+        >>> config = Transformer(layers=8, width=1024, boundary=Bottleneck(32, 1, True))
+        >>> [count_gated_rows(config, size) for size in (256, 3001, 128_000)]
+        [(256, 256), (549, 183), (1620, 540)]
+    """
+    rows = _count_spare_rows(config, vocab_size, MAX_GATED_PERCENT)
+    # The minimum is meant for toy models. It fades as the vocabulary grows beyond 1,024
+    # tokens, so that a real one stays within the percentage.
+    least = max(MIN_ANCHOR_ROWS * 1024 // max(vocab_size, 1024), 4)
+    anchors = min(vocab_size, max(3 * rows // 5, least))
+    return anchors, min(vocab_size, max((rows - anchors) // 2, least))
+
+
+def _count_spare_rows(config: Transformer, vocab_size: int, percent: int) -> int:
+    """Returns the rows that a boundary's tables may have, if all add that percentage.
+
+    It leaves out norms, biases, learned positions and further experts, which can only
+    make the boundaries' share smaller.
     """
     assert config.boundary is not None
     # Every matrix has `width` as one of its sides, so all are counted in such rows.
@@ -53,10 +82,8 @@ def count_anchor_rows(config: Transformer, vocab_size: int) -> int:
     hidden_size = round(config.width * config.expansion)
     mlp = hidden_size * (3 if config.mlp == "swiglu" else 2)
     total = vocab_size * (1 if config.tied else 2) + config.layers * (attention + mlp)
-    percent = MAX_GATED_PERCENT if config.boundary.gated else MAX_ADDED_PERCENT
     budget = total * percent // (100 * max(count_boundaries(config), 1))
-    rows = (budget - 2 * config.boundary.width) // (3 if config.boundary.gated else 1)
-    return min(vocab_size, max(rows, MIN_ANCHOR_ROWS))
+    return budget - 2 * config.boundary.width
 
 
 # Each boundary takes one of these, and a model may be constructed in several traces.
@@ -114,18 +141,18 @@ class Boundary(nnx.Module):
         self.vocab_size = vocab_size
         self.narrow_width = config.boundary.width
         self.is_gated = config.boundary.gated
-        num_rows = count_anchor_rows(config, vocab_size)
-        table_shape, dims = (num_rows, config.width), ("entries", "embed")
-        is_hashed = num_rows < vocab_size  # Two rows are then added.
-        std = std / 2**0.5 if is_hashed else std
-        self.anchors = make_normal_param(table_shape, std, dims)
-        shape = config.width, self.narrow_width
+        shape, dims = (config.width, self.narrow_width), ("entries", "embed")
         if self.is_gated:
-            self.encoder_gates = make_constant_param(table_shape, 0.0, dims)
-            self.decoder_gates = make_constant_param(table_shape, 0.0, dims)
+            num_rows, num_gates = count_gated_rows(config, vocab_size)
+            self.encoder_gates = make_constant_param((num_gates, config.width), 0, dims)
+            self.decoder_gates = make_constant_param((num_gates, config.width), 0, dims)
             encoder = jnp.zeros(shape, jnp.float32)
         else:
+            num_rows = count_anchor_rows(config, vocab_size)
             encoder = jnp.array(_draw_bases(count_boundaries(config), *shape)[index])
+        if num_rows < vocab_size:  # Two rows are added.
+            std /= 2**0.5
+        self.anchors = make_normal_param((num_rows, config.width), std, dims)
         self.encoder = nnx.Param(encoder, dims=("embed", "narrow"))
         self.decoder = nnx.Param(encoder.T, dims=("narrow", "embed"))
 
@@ -133,8 +160,10 @@ class Boundary(nnx.Module):
         """Returns the tokens' anchors, and any factors by which they gate."""
         rows = [self._read_table(self.anchors[...], tokens)]
         if self.is_gated:
-            for table in self.encoder_gates, self.decoder_gates:
-                rows.append(1 + GATE_SCALE * self._read_table(table[...], tokens))
+            for table in self.encoder_gates[...], self.decoder_gates[...]:
+                # Shared rows move at every step, and would be noisy at a higher rate.
+                scale = GATE_SCALE if len(table) == self.vocab_size else 1
+                rows.append(1 + scale * self._read_table(table, tokens))
         return TokenRows(*(x.astype(self.anchors.dtype) for x in rows))
 
     def encode(self, y: jax.Array, origin: Origin, rows: TokenRows) -> jax.Array:

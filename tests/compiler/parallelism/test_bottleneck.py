@@ -26,6 +26,7 @@ NARROW = 3
 MODEL = replace(pipelines.MODEL, boundary=Bottleneck(NARROW))
 PAIRS = replace(MODEL, boundary=Bottleneck(NARROW, every=2))
 GPT = replace(MODEL, positions="learned", tied=True, dropout=0.1)
+GATED = replace(MODEL, boundary=Bottleneck(NARROW, every=2, gated=True))
 MUON = Call("muon", (("learning_rate", 0.01), ("weight_decay", 0.1)))
 STAGES = ("stage", 2, TERMS["one_f_one_b"])
 # The mesh's axes, and further arguments of `cut_scheme`.
@@ -43,6 +44,14 @@ CASES = {
     "shards": (
         [("host", 2, Zero(3)), ("lane", 2, Sequence("ring")), ("chip", 2, Tensor())],
         {"model": replace(GPT, layers=2), "optimizer": MUON},
+    ),
+    "gated": (
+        [("stage", 3, TERMS["one_f_one_b"])],
+        {"model": replace(GATED, layers=6), "optimizer": MUON, "remat": "block"},
+    ),
+    "gated shards": (
+        [("lane", 2, Sequence("ring")), ("chip", 2, Tensor()), STAGES],
+        {"model": replace(GATED, positions="learned", experts=2)},
     ),
     "offload": (
         [("site", 2, {})],
@@ -68,12 +77,16 @@ def test_training_and_evaluation_equal_the_reference(case):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
-@pytest.mark.parametrize("strategy", [Zero(3), EXPERT], ids=["zero", "expert"])
-def test_a_loop_over_blocks_equals_the_unrolled_model(strategy, monkeypatch):
+@pytest.mark.parametrize(
+    ("strategy", "model"),
+    [(Zero(3), PAIRS), (EXPERT, PAIRS), (Zero(3), GATED)],
+    ids=["zero", "expert", "gated"],
+)
+def test_a_loop_over_blocks_equals_the_unrolled_model(strategy, model, monkeypatch):
     def train(min_looped):
         monkeypatch.setattr(block_loop, "MIN_LOOPED_BLOCKS", min_looped)
         built_in._build_cached.cache_clear()
-        program = make_program(("host", 2, strategy), model=replace(PAIRS, layers=5))
+        program = make_program(("host", 2, strategy), model=replace(model, layers=5))
         built_in._build_cached.cache_clear()
         assert program.task.block_use.is_deep == (min_looped == 3)
         state, _ = program.step(program.init(jax.random.key(0)), tokens_at(0))

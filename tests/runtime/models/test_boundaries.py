@@ -9,6 +9,8 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.program.estimation.count_work import count_work
 from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.layers import count_layers, get_layer_name
 from diamond.dsl.load import load_text
@@ -94,6 +96,38 @@ def test_a_gated_model_computes_the_equations():
     np.testing.assert_allclose(found, expected, 0, 1e-10)
 
 
+@pytest.mark.usefixtures("fp64")
+@pytest.mark.fast_cases("swiglu")
+@pytest.mark.parametrize(
+    ("changes", "saves_work"),
+    [
+        ({}, True),
+        ({"mlp": "gelu"}, True),
+        ({"bias": "all"}, False),
+        ({"experts": 3}, False),
+        ({"boundary": Bottleneck(7, every=2)}, False),
+        ({"boundary": GATED.boundary}, False),
+    ],
+    ids=["swiglu", "gelu", "bias", "experts", "wide", "gated"],
+)
+def test_a_folded_encoder_gives_the_same_with_fewer_products(changes, saves_work):
+    model = build(replace(MODEL, **changes))
+    params = draw_params(model)
+
+    def apply_second_block(folds):
+        settings = LoopSettings(
+            replace_blocks=lambda block, x: block(x), block_index=1, folds_encoder=folds
+        )
+        with configure_loop(settings):
+            traced = jax.jit(lambda p: model.apply(p, TOKENS)).trace(params)
+        flops = count_work(traced.jaxpr.jaxpr).product_flops
+        return traced.lower().compile()(params), flops
+
+    (found, fewer), (expected, flops) = map(apply_second_block, (True, False))
+    np.testing.assert_allclose(found, expected, 0, 1e-10)
+    assert fewer < flops if saves_work else fewer == flops
+
+
 @pytest.mark.slow
 def test_a_new_model_of_full_width_with_the_embedding_as_anchors_is_the_plain_one():
     model = build(replace(MODEL, boundary=Bottleneck(MODEL.width, every=2)))
@@ -123,6 +157,24 @@ def test_the_boundaries_add_at_most_3_percent(config, boundary):
     assert 0.029 < added / sum(x.size for x in jax.tree.leaves(shapes)) <= 0.03
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("config", "width", "every"),
+    [
+        (LLAMA_8B, 128, 8),
+        (replace(SMALL, tied=True), 160, 1),
+        (Transformer(24, 512, 8, tied=True), 64, 1),
+        (Transformer(47, 64, 2, tied=True), 9, 1),
+        (Transformer(), 16, 1),
+    ],
+)
+def test_gated_boundaries_add_at_most_5_percent(config, width, every):
+    model = build(replace(config, boundary=Bottleneck(width, every, True)), 128_000)
+    shapes = jax.eval_shape(model.init, jax.random.key(0))
+    added = sum(x.size for x in jax.tree.leaves(shapes.pop("boundaries")))
+    assert 0.048 < added / sum(x.size for x in jax.tree.leaves(shapes)) <= 0.05
+
+
 def test_each_byte_has_a_row_however_small_the_model_is():
     assert count_anchor_rows(MODEL, 256) == count_anchor_rows(MODEL, 1000) == 256
 
@@ -139,6 +191,16 @@ def test_tokens_that_share_rows_have_different_anchors(vocab_size, rows):
     assert len(np.unique(anchors, axis=0)) == vocab_size
 
 
+def test_a_shared_gate_is_the_sum_of_two_rows():
+    boundary = Boundary(GATED, 30_001, 1.0, 0)
+    table = np.random.default_rng(0).normal(size=(301, 8)).astype("float32")
+    assert boundary.decoder_gates.shape == table.shape
+    boundary.decoder_gates = nnx.Param(jax.numpy.asarray(table))
+    found = jax.jit(lambda x: boundary.look_up(x))(np.array([1000])).decoder_gates
+    expected = 1 + table[1000 % 151] + table[151 + 1000 % 150]
+    np.testing.assert_allclose(found[0], expected, 0, 1e-6)
+
+
 def test_muon_takes_each_projection_as_a_matrix_and_leaves_the_anchors():
     dims = list_dims(build(MODEL).dims)
     for name in ("encoder", "decoder"):
@@ -150,8 +212,9 @@ def test_muon_takes_each_projection_as_a_matrix_and_leaves_the_anchors():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
-def test_the_cache_gives_the_logits_of_the_whole_model():
-    config = replace(MODEL, positions="learned")
+@pytest.mark.parametrize("config", [MODEL, GATED], ids=["plain", "gated"])
+def test_the_cache_gives_the_logits_of_the_whole_model(config):
+    config = replace(config, positions="learned")
     model = build(config)
     params = draw_params(model)
     expected = jax.jit(model.apply)(params, TOKENS)[0]
