@@ -85,7 +85,7 @@ def compile_on_call(
 
     def call(*arguments: Any) -> Any:
         leaves, tree = jax.tree.flatten(arguments)
-        key = tree, *((jax.typeof(x), getattr(x, "sharding", None)) for x in leaves)
+        key = tree, *map(_describe, leaves)
         if (program := programs.get(key)) is None:
             # JAX may rename a sharding between two steps, as by dropping an axis of
             # size 1. Compiling for the new name would stall the run's second step.
@@ -99,10 +99,17 @@ def compile_on_call(
     return call
 
 
+def _describe(x: Any) -> tuple[Any, Any]:
+    """Returns an argument's shape and type, and its sharding if it has one."""
+    # For all parameters of a stage, `jax.typeof` would take longer than the call.
+    kind = x.aval if hasattr(x, "aval") else jax.typeof(x)
+    return (kind.shape, kind.dtype, kind.weak_type), getattr(x, "sharding", None)
+
+
 def _are_alike(key: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
     """Returns whether two calls' arguments have equal types, and lie alike."""
     return key[0] == other[0] and all(
         kind == other_kind
-        and (a == b or bool(a and b and a.is_equivalent_to(b, kind.ndim)))
+        and (a == b or bool(a and b and a.is_equivalent_to(b, len(kind[0]))))
         for (kind, a), (other_kind, b) in zip(key[1:], other[1:], strict=True)
     )

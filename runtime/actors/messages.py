@@ -16,6 +16,7 @@ any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4. The decoder tr
 nothing, since the peer may belong to another organization.
 """
 
+import functools
 import json
 import math
 import socket
@@ -113,7 +114,7 @@ class Message:
     def export_fields(self) -> dict[str, Any]:
         """Returns the header without the kind."""
         values: dict[str, Any] = {}
-        for key, declared in _index_fields(self).items():
+        for key, declared in _index_fields(type(self)).items():
             if is_dataclass(value := getattr(self, declared.name)):
                 values |= {x.name: getattr(value, x.name) for x in fields(value)}
             elif value is not None or declared.default is not None:
@@ -123,7 +124,7 @@ class Message:
     @property
     def layouts(self) -> Layouts:
         """The types and shapes of the arrays."""
-        return [(array.dtype.name, array.shape) for array in self.arrays]
+        return [(_name_dtype(array.dtype), array.shape) for array in self.arrays]
 
     @property
     def num_bytes(self) -> int:
@@ -198,8 +199,15 @@ def is_count(value: Any, limit: int = 2**53) -> bool:
     return type(value) is int and 0 <= value <= limit
 
 
+@functools.cache
+def _name_dtype(dtype: np.dtype[Any]) -> str:
+    """Returns `dtype.name`, which NumPy would put together anew for every message."""
+    return dtype.name
+
+
+@functools.cache
 def _index_fields(kind: Any) -> dict[str, Field[Any]]:
-    """Returns the fields of a message or its class that go into the header, by key."""
+    """Returns the fields of a class of message that go into the header, by key."""
     return {x.name.rstrip("_"): x for x in fields(kind) if x.name != "arrays"}
 
 
@@ -208,6 +216,8 @@ def _has_type(value: Any, hint: Any) -> bool:
 
     Unlike in Python, a boolean does not count as a number.
     """
+    if hint in (int, float):
+        return is_count(value) or type(value) is hint is float
     origin, parts = get_origin(hint), get_args(hint)
     if origin is UnionType:
         return any(_has_type(value, part) for part in parts)
@@ -217,8 +227,6 @@ def _has_type(value: Any, hint: Any) -> bool:
     if origin in (list, tuple):
         is_list = isinstance(value, list | tuple)
         return is_list and all(_has_type(item, parts[0]) for item in value)
-    if hint in (int, float):
-        return is_count(value) or type(value) is hint is float
     return hint is Any or type(value) is hint
 
 
@@ -236,7 +244,7 @@ def encode_message(message: Message) -> list[memoryview]:
     # Only the name of a dtype is sent, and it does not tell the byte order. Arrays are
     # therefore converted to the machine's native order.
     arrays = [a if a.dtype.isnative else a.astype(a.dtype.name) for a in arrays]
-    layouts = [[array.dtype.name, array.shape] for array in arrays]
+    layouts = [[_name_dtype(array.dtype), array.shape] for array in arrays]
     header = json.dumps([message.header, layouts]).encode()
     length = len(header).to_bytes(_LENGTH_BYTES)
     return [memoryview(length + header), *map(_view_bytes, arrays)]
