@@ -6,7 +6,8 @@ optimizer and the exchanges between replicas all work as they do for any model. 
 gradient comes about differently, in passes that wait for the neighbors' messages.
 
 1. `cut.py` decides which blocks and other layers each stage holds.
-2. `passes.py` has what a device computes for one microbatch.
+2. `passes.py` has what a device computes for one microbatch, and `products.py` what
+   it may keep from one pass for the other.
 3. `update.py` has what it computes at the end of a step.
 4. `program.py` compiles both, and `groups.py` calls it if replicas are missing.
 

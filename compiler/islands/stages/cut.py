@@ -19,6 +19,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.compat import dce_jaxpr, make_abstract_mesh
 from diamond.compiler.islands.stages import balance
+from diamond.compiler.islands.stages.products import find_room
 from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.offload.sections import NoSectionsError, Sections, select_block
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
@@ -57,6 +58,7 @@ class StagePart(NamedTuple):
         is_last: Whether the head follows them.
         paths: The `/`-joined paths of its parameters.
         borrowed: Those among them that an earlier stage owns.
+        room: It keeps its products only if a device then needs at most these bytes.
     """
 
     blocks: range
@@ -64,6 +66,7 @@ class StagePart(NamedTuple):
     is_last: bool
     paths: frozenset[str] = frozenset()
     borrowed: frozenset[str] = frozenset()
+    room: int = 0
 
     def select(self, params: Params) -> Params:
         """Returns this stage's entries of a tree like the whole model's parameters."""
@@ -177,7 +180,7 @@ def cut_model(
             part = StagePart(blocks, stage == 0, stage == len(stops) - 1)
             paths = _find_read(train, part, shapes, train_batch)
             paths |= _find_read(measure, part, shapes, batch)
-            parts.append(part._replace(paths=paths))
+            parts.append(part._replace(paths=paths, room=find_room(hosted, stage)))
     except NoSectionsError as error:
         raise ValueError(
             f"the stages of `{hosted.axis.name}` are programs of their own, for which "

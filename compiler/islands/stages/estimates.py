@@ -5,8 +5,8 @@ programs allocates temporaries, which are estimated from the program's trace, or
 from XLA's compiler. An evaluation has no sums, but may hold the mean of the replicas'
 trained parameters in their place.
 
-A microbatch that waits for its backward pass takes no memory on a device, so the peak
-does not depend on the links. `timing.py` turns the work into times.
+A stage that keeps its products is counted with as many microbatches as may be under
+way, so the peak does not depend on the links. `timing.py` turns the work into times.
 """
 
 from collections import Counter
@@ -65,6 +65,8 @@ class StageEstimate(NamedTuple):
         start: The peak of its initialization, or 0 unless that has been compiled.
         kept: The bytes of the blocks' inputs that a device leaves on the host between
             the passes of one microbatch. The temporaries of both passes include them.
+        products: The bytes that stay on the device instead, if it keeps its products.
+            The temporaries of both passes include those of all microbatches under way.
     """
 
     part: StagePart
@@ -77,6 +79,7 @@ class StageEstimate(NamedTuple):
     shared: int = 0
     start: int = 0
     kept: int = 0
+    products: int = 0
 
     def plan_program(self, name: str) -> Plan:
         """Returns a plan for the cost model, whose step is one call of a program."""
@@ -141,7 +144,7 @@ def estimate_stages(
         tensors = Counter(
             (x.shape, x.needs_gradient, x.path in holders) for x in plan.tensors
         )
-        kind = part.is_first, part.is_last, frozenset(tensors.items())
+        kind = part.is_first, part.is_last, part.room, frozenset(tensors.items())
         if kind not in estimates:
             mesh: Any = make_abstract_mesh(plan.mesh_shape, device)
             if devices:
@@ -193,10 +196,14 @@ class _StageTracer:
         if not part.is_last:
             self._passes["forward"] = forward = _Call(passes.forward, where)
             _, kept = jax.eval_shape(forward.function, *where)
-        kept = add_shardings(kept, specs.metrics, mesh)
+        kept = add_shardings(kept, passes.kept_spec, mesh)
         arguments = self._sums, *where, kept, answers
         self._passes["backward"] = _Call(passes.backward, arguments)
         self._kept_bytes = count_shard_bytes(kept)
+        # So much of what is kept lies on the device during a pass.
+        self._held_bytes = self._kept_bytes
+        if not passes.keeps_inputs:
+            self._held_bytes *= passes.count_under_way(self._kept_bytes)
         self._state = state
         self._evaluation = self._plan_evaluation(batch_shapes)
         # The mesh has the devices of all replicas, each of which sends its own part.
@@ -219,13 +226,15 @@ class _StageTracer:
             programs[name] = work, count_traffic(plan, jaxpr)
             if name == "update" and counts_coding and self._busiest:
                 jaxpr = _trace(self._join_update(self._busiest))
-            kept = self._kept_bytes if name in self._passes else 0
+            kept = self._held_bytes if name in self._passes else 0
             temporaries[name] = estimate_peak_bytes(jaxpr, []) + kept
         temporaries["evaluate"] = estimate_peak_bytes(_trace(self._evaluation), [])
         summed = self._context.frozen.drop_gradients(to_shapes(self.passes.summed))
         sums = count_bytes(summed)
         fields = self._part, plan, programs, temporaries, sums, *self._messages
-        return StageEstimate(*fields)._replace(kept=self._kept_bytes)
+        if self.passes.keeps_inputs:
+            return StageEstimate(*fields)._replace(kept=self._kept_bytes)
+        return StageEstimate(*fields)._replace(products=self._kept_bytes)
 
     def compile(self, estimate: StageEstimate) -> StageEstimate:
         """Returns an estimate whose memory is that which XLA's compiler allocates."""
@@ -238,7 +247,9 @@ class _StageTracer:
             traced = jax.jit(function, donate_argnums=donated).trace(*arguments)
             compiled = compile_traced(traced, context.mesh)
             temporaries[name] = peak_memory.count_allocated_bytes(compiled, context)
-        temporaries["backward"] += self._kept_bytes  # XLA counts them as arguments.
+        temporaries["backward"] += self._held_bytes  # XLA counts them as arguments.
+        if "forward" in temporaries:
+            temporaries["forward"] += self._held_bytes - self._kept_bytes
         [start] = peak_memory.compile_start(context).values()
         return estimate._replace(temporaries=temporaries, start=start)
 

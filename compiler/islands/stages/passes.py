@@ -9,9 +9,10 @@ Under `remat`, the backward pass computes one block at a time again, from that b
 input. `forward` therefore also returns those inputs, which are *kept*. Without them,
 `backward` would have to compute the stage once more just to find them.
 
-Between its two passes, a microbatch takes no memory on a device. The host has its
-message and the kept inputs. The arithmetic is that of `parallelism/pipeline.py`, so the
-results equal those of the mesh engine.
+Without `remat`, a stage that has the room keeps its products instead, and `backward`
+does not repeat those (`products.py`). Otherwise a microbatch takes no memory on a
+device between its two passes, since the host has its message and the kept inputs. The
+arithmetic is that of `parallelism/pipeline.py`, so the results equal the mesh engine's.
 
 A message lists the arrays that pass between two blocks. Each has a leading dim for
 every mesh axis that splits examples or tokens, so what several devices hold alike, as
@@ -19,6 +20,7 @@ under `tensor`, is sent once.
 """
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -26,15 +28,18 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.islands.stages.cut import StageFunction, StagePart, get_bottleneck
+from diamond.compiler.islands.stages.products import CutPasses
 from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
+from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.passes.trace_task import list_tensors
 from diamond.compiler.plan import TensorSpec, to_local_tensor
 from diamond.compiler.program.measure import make_device_measure
+from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.compiler.step.accumulation import split_microbatches
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.model_variables import (
@@ -49,7 +54,7 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 
 Tree = Any
 Message = list[Any]  # It is empty where a stage has no neighbor.
-# The host's memory that kept inputs may take even where fewer would keep a stage busy.
+# What is kept may take this much memory even where less would keep a stage busy.
 _KEPT_BYTES = 2 * 2**30
 
 
@@ -57,7 +62,7 @@ def limit_under_way(kept_bytes: int, num_stages: int) -> int:
     """Returns how many microbatches may wait for their backward pass at a stage.
 
     Without a limit, a stage before a slow link would run ahead by a whole step, and
-    fill its host's memory with the `kept_bytes` of each microbatch.
+    fill its memory with the `kept_bytes` of each microbatch.
 
     Example:
         >>> limit_under_way(2**30, num_stages=3), limit_under_way(2**20, num_stages=3)
@@ -94,6 +99,8 @@ class StagePasses:
         model: Shards the stage's parameters, and has the whole model's loss.
         summed: The shape of each parameter's entry in `Sums`, on one device.
         scatters_late: Whether ZeRO reduces the sums, and not each microbatch's term.
+        keeps_inputs: Whether what is kept are the blocks' inputs, and no products.
+        kept_spec: The sharding of what is kept.
     """
 
     def __init__(
@@ -127,8 +134,12 @@ class StagePasses:
         loss = make_section_loss(model.loss, task, plan.accumulate)
         path = task.block_use.path
         scheme = hosted.scheme
-        self._keeps_inputs = scheme.train.remat != "none" and not part.is_last
-        if self._keeps_inputs:
+        self.keeps_inputs = scheme.train.remat != "none" and not part.is_last
+        specs = context.specs
+        self.kept_spec = specs.metrics if self.keeps_inputs else specs.per_device
+        self._hosted = hosted
+        self._cuts: dict[Any, CutPasses | None] = {}
+        if self.keeps_inputs:
             # Whatever else a block saved would take a third pass to compute.
             scheme = replace(scheme, train=replace(scheme.train, remat="full"))
         self._train = StageFunction(loss, shapes, scheme, path)
@@ -183,7 +194,7 @@ class StagePasses:
         return self._context.shard_map(body, in_specs, specs.metrics)(batch)
 
     def forward(self, model: Any, batches: Batch, index: Any, inputs: Message) -> Any:
-        """Returns the message for the next stage, and the inputs to keep.
+        """Returns the message for the next stage, and the inputs or products to keep.
 
         Args:
             model: The `params` and the `variables` of the state.
@@ -193,6 +204,9 @@ class StagePasses:
         """
 
         def body(model: Any, batches: Batch, index: Any, inputs: Message) -> Any:
+            if cut := self._cut_passes(model, [batches, index, inputs]):
+                y, products = cut.forward(model, batches, index, inputs)
+                return self._encode(y), add_dims(products, len(self.kept_spec))
             params, variables, batch = self._read(model, batches, index)
             x = self._decode(inputs, self._train.trace_input(batch))
             kept = []
@@ -202,10 +216,11 @@ class StagePasses:
                 return x
 
             y = self._train(self._part, join_trees(params, variables), x, batch, keep)
-            return self._encode(y), kept if self._keeps_inputs else []
+            return self._encode(y), kept if self.keeps_inputs else []
 
         specs = self._context.specs
-        run = self._context.shard_map(body, self._list_in_specs(), specs.metrics)
+        out_specs = specs.metrics, self.kept_spec
+        run = self._context.shard_map(body, self._list_in_specs(), out_specs)
         return run(model, batches, index, inputs)
 
     def backward(
@@ -223,30 +238,15 @@ class StagePasses:
         `kept` comes from `forward` of the same arguments, and `gradients` is the next
         stage's answer to that.
         """
-        context, part = self._context, self._part
+        context = self._context
         num_axes = len(context.plan.axes)
 
-        def body(sums: Sums, gradients: Message, *arguments: Any) -> Any:
-            *where, inputs, kept = arguments
-            params, variables, batch = self._read(*where)
-            like = self._train.trace_input(batch)
-            kept = drop_dims(kept, len(context.specs.metrics))
-
-            def recall(x: Tree) -> Tree:
-                return jax.tree.map(_recall, x, kept.pop(0)) if kept else x
-
-            def run(params: Params, x: Tree) -> Any:
-                layers = join_trees(self.model.stop_frozen(params), variables)
-                y = self._train(part, layers, x, batch, recall)
-                return y["loss"] if part.is_last else y
-
-            y, pull_back = jax.vjp(run, params, self._decode(inputs, like))
-            if part.is_last:
-                scale = self.model.loss_scale * self._travel_scale
-                loss, dy = y, jnp.full_like(y, scale)
-            else:
-                loss, dy = 0, self._decode(gradients, like, is_gradient=True)
-            terms, dx = zero_packed(pull_back(dy))
+        def body(sums: Sums, gradients: Message, model: Any, *arguments: Any) -> Any:
+            *microbatch, kept = arguments
+            given = model, microbatch, gradients, drop_dims(kept, len(self.kept_spec))
+            cut = self._cut_passes(model, microbatch)
+            results = cut.backward(*given) if cut else self._run_both(*given)[1]
+            loss, terms, dx = results
             if self._travel_scale != 1:
                 terms = jax.tree.map(
                     lambda x: (x / self._travel_scale).astype(x.dtype), terms
@@ -258,7 +258,7 @@ class StagePasses:
             return add_dims(sums, num_axes), self._encode(dx, is_gradient=True)
 
         both = context.specs.per_device, context.specs.metrics
-        in_specs = *both, *self._list_in_specs(), context.specs.metrics
+        in_specs = *both, *self._list_in_specs(), self.kept_spec
         run = context.shard_map(body, in_specs, both)
         return run(sums, gradients, model, batches, index, inputs, kept)
 
@@ -289,6 +289,63 @@ class StagePasses:
         in_specs = model_specs, specs.for_evaluation(batch), specs.metrics
         out_specs = specs.eval_batch if part.is_last else specs.metrics
         return context.shard_map(body, in_specs, out_specs)(model, batch, inputs)
+
+    def count_under_way(self, kept_bytes: int) -> int:
+        """Returns the most microbatches that wait at once, if each keeps so much."""
+        limit = limit_under_way(kept_bytes, self._hosted.axis.size)
+        return min(limit, self._context.plan.accumulate)
+
+    def _run_both(
+        self, model: Any, microbatch: Any, gradients: Message, kept: Tree = ()
+    ) -> Any:
+        """Returns the stage's output, and then its loss and its two kinds of gradient.
+
+        `microbatch` has the last three arguments of `forward`. The gradients are those
+        of the parameters and of the input.
+        """
+        part = self._part
+        batches, index, inputs = microbatch
+        params, variables, batch = self._read(model, batches, index)
+        like = self._train.trace_input(batch)
+
+        def recall(x: Tree) -> Tree:
+            return jax.tree.map(_recall, x, kept.pop(0)) if kept else x
+
+        def run(params: Params, x: Tree) -> Any:
+            layers = join_trees(self.model.stop_frozen(params), variables)
+            y = self._train(part, layers, x, batch, recall)
+            return y["loss"] if part.is_last else y
+
+        y, pull_back = jax.vjp(run, params, self._decode(inputs, like))
+        if part.is_last:
+            scale = self.model.loss_scale * self._travel_scale
+            loss, dy = y, jnp.full_like(y, scale)
+        else:
+            loss, dy = 0, self._decode(gradients, like, is_gradient=True)
+        return y, (loss, *zero_packed(pull_back(dy)))
+
+    def _cut_passes(self, model: Any, microbatch: Any) -> CutPasses | None:
+        """Returns the passes that keep their products, if the stage has room for it."""
+        plan = self._context.plan
+        gradients = self._context.frozen.drop_gradients(to_shapes(self.summed))
+        # An exchange with other replicas may hold on to the former state.
+        needed = min(self._hosted.num_replicas, 2) * count_state_bytes(plan)
+        # A microbatch's whole gradients lie beside their sums, which ZeRO may shard.
+        zero = self.model.zero if self._scatters_early else None
+        num_shards = plan.axis_sizes[zero.axis] if zero else 1
+        needed += (1 + num_shards) * count_bytes(gradients)
+        if self.keeps_inputs or self._part.is_last or needed > self._part.room:
+            return None
+        key = tuple(map(jax.typeof, jax.tree.leaves(microbatch)))
+        if key not in self._cuts:
+            _, _, batch = jax.eval_shape(self._read, model, *microbatch[:2])
+            encode = partial(self._encode, is_gradient=True)
+            answer = jax.eval_shape(encode, self._train.trace_input(batch))
+            cut = CutPasses(self._run_both, model, microbatch, answer)
+            needed += cut.estimate_temporaries()
+            needed += self.count_under_way(cut.num_bytes) * cut.num_bytes
+            self._cuts[key] = cut if needed <= self._part.room else None
+        return self._cuts[key]
 
     def _list_in_specs(self) -> tuple[Any, ...]:
         """Returns the specs of the arguments of `forward`."""

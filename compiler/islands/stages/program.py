@@ -26,6 +26,7 @@ from diamond.compiler.islands.island import Group, Island
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr, StartedCall
 from diamond.compiler.islands.stages.cut import StagePart
 from diamond.compiler.islands.stages.passes import StagePasses, Sums
+from diamond.compiler.islands.stages.products import limit_room
 from diamond.compiler.islands.stages.update import (
     DeviceFunction,
     make_reduce,
@@ -132,6 +133,7 @@ class StageProgram:
                 f"XLA shards this model, which it cannot do within a stage of "
                 f"`{hosted.axis.name}`; support for this is not built yet: use `zero`"
             )
+        part = part._replace(room=limit_room(part.room, context.mesh.local_devices))
         passes = self.passes = StagePasses(context, task, hosted, part)
         jit = partial(jax.jit, compiler_options=get_compiler_options(context.mesh))
         self.make_sums = jit(passes.make_sums)
@@ -172,15 +174,18 @@ class StageProgram:
         return self._split_batch(arrays, rank, communicate)
 
     def forward(self, *arguments: Any) -> Any:
-        """Runs `StagePasses.forward`, and moves the kept inputs to the host."""
+        """Runs `StagePasses.forward`, and moves any kept inputs to the host."""
         sent, kept = self._forward(*arguments)
+        if not self.passes.keeps_inputs:
+            return sent, kept
         # The copy must have ended before the next pass asks for the device's memory.
         return sent, jax.block_until_ready(move_tree(kept, HOST))
 
     def backward(self, *arguments: Any) -> Any:
-        """Fetches the kept inputs for `StagePasses.backward`. It donates the sums."""
+        """Fetches any kept inputs for `StagePasses.backward`. It donates the sums."""
         *others, kept, gradients = arguments
-        return self._backward(*others, move_tree(kept, DEVICE), gradients)
+        kept = move_tree(kept, DEVICE) if self.passes.keeps_inputs else kept
+        return self._backward(*others, kept, gradients)
 
     def reduce(
         self,

@@ -76,11 +76,11 @@ def split_backward(
     dx, *d_weights = jaxpr.outvars[len(output_leaves) :]
 
     # B computes what the input's gradient needs, and W everything else.
-    b_eqns = _select_needed(jaxpr.eqns, [*outputs, dx])
+    b_eqns = select_needed(jaxpr.eqns, [*outputs, dx])
     w_eqns, residual_vars = _plan_weight_pass(jaxpr, b_eqns, weight_vars, d_weights)
     # The forward pass is separate because the caller derives the output cotangents from
     # the outputs.
-    forward_eqns = _select_needed(jaxpr.eqns, outputs)
+    forward_eqns = select_needed(jaxpr.eqns, outputs)
     backward_eqns = [eqn for eqn in b_eqns if eqn not in forward_eqns]
     constants = dict(zip(jaxpr.constvars, closed_jaxpr.consts, strict=True))
 
@@ -110,36 +110,37 @@ def _plan_weight_pass(
     jaxpr: core.Jaxpr, b_eqns: Equations, weight_vars: list[Any], d_weights: list[Any]
 ) -> tuple[Equations, list[Any]]:
     """Returns W's equations, and the variables that B must save as residuals."""
-    deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
+    deferred = [e for e in select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
     # W recomputes values that depend only on the weights, such as bf16 copies. Saving
     # them would take as much memory as the weights for each waiting microbatch.
     weight_derived = {*weight_vars, *jaxpr.constvars}
     recomputable = []
     for eqn in jaxpr.eqns:
-        if _collect_inputs([eqn]) <= weight_derived:
+        if collect_inputs([eqn]) <= weight_derived:
             weight_derived.update(eqn.outvars)
             recomputable.append(eqn)
-    recomputed = _select_needed(recomputable, _collect_inputs(deferred))
+    recomputed = select_needed(recomputable, collect_inputs(deferred))
     w_eqns = [eqn for eqn in jaxpr.eqns if eqn in deferred or eqn in recomputed]
 
     # W also needs any weight gradient that B produces as a by-product.
-    needed = _collect_inputs(w_eqns).union(filter(is_var, d_weights))
+    needed = collect_inputs(w_eqns).union(filter(is_var, d_weights))
     available = weight_derived.union(var for eqn in w_eqns for var in eqn.outvars)
     # List the residuals in jaxpr order, since set order would vary between runs.
     all_vars = [*jaxpr.invars, *(var for eqn in jaxpr.eqns for var in eqn.outvars)]
     return w_eqns, [var for var in all_vars if var in needed and var not in available]
 
 
-def _collect_inputs(eqns: Iterable[core.JaxprEqn]) -> set[Any]:
+def collect_inputs(eqns: Iterable[core.JaxprEqn]) -> set[Any]:
+    """Returns the variables that the equations read."""
     return {atom for eqn in eqns for atom in eqn.invars if is_var(atom)}
 
 
-def _select_needed(eqns: Equations, results: Iterable[Any]) -> Equations:
+def select_needed(eqns: Equations, results: Iterable[Any]) -> Equations:
     """Returns the equations that `results` depend on, in their original order."""
     needed = {atom for atom in results if is_var(atom)}
     selected = []
     for eqn in reversed(eqns):
         if any(var in needed for var in eqn.outvars):
             selected.append(eqn)
-            needed |= _collect_inputs([eqn])
+            needed |= collect_inputs([eqn])
     return selected[::-1]

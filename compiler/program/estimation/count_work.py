@@ -27,7 +27,7 @@ from diamond.compiler.program.estimation.model_flops import count_product_flops
 _VIEWS = {"broadcast_in_dim", "iota", "slice", "dynamic_slice", "split", "transpose"}
 # `remat` passes what it saves through this, to the same precision, so nothing changes.
 _VIEWS |= {"reduce_precision"}
-_ATTENTION_LOOPS = {"_attend_tiles", "_attend_tiles_vjp"}
+ATTENTION_LOOPS = {"_attend_tiles", "_attend_tiles_vjp"}
 # The counts are keyed by the fields of `Work`, and by this before a pipeline's parts.
 _PART = "part "
 # The matrix products in a call of each kernel. Splash attention's three kernels have
@@ -109,7 +109,7 @@ def _count_bodies(
         total["other_bytes"] += count_atom_bytes(
             [*sliced, *equation.outvars[num_carry:]]
         )
-    if params.get("name") in _ATTENTION_LOOPS:
+    if params.get("name") in ATTENTION_LOOPS:
         total["tile_bytes"] = total.pop("product_bytes", 0) + total.pop(
             "other_bytes", 0
         )

@@ -28,7 +28,7 @@ from diamond.compiler.islands.island import PendingStep, StartedUpdate
 from diamond.compiler.islands.provisional import ProvisionalStates
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.islands.stages.groups import GroupCalls
-from diamond.compiler.islands.stages.passes import Sums, limit_under_way
+from diamond.compiler.islands.stages.passes import Sums
 from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Metrics
@@ -244,7 +244,8 @@ class StageStepper:
                     sent, kept = program.forward(model, batches, index, inputs)
                     mail.post([after], ACTIVATIONS, sent)
                 under_way.append((inputs, kept))
-                limit = limit_under_way(count_shard_bytes(kept), len(self._hosts))
+                if not num_begun:
+                    limit = program.passes.count_under_way(count_shard_bytes(kept))
                 num_begun, was_forward = num_begun + 1, True
                 if num_begun == self._num_microbatches:
                     # The first stage sends no gradients, so its link is now idle.
@@ -253,6 +254,7 @@ class StageStepper:
                 answer, backward = [*backward.arrays] if backward else [], None
                 where = model, batches, np.int32(num_done), *under_way.popleft()
                 sums, sent = program.backward(sums, *where, answer)
+                del where  # The next forward pass needs the memory of what was kept.
                 jax.block_until_ready(sums.loss)  # The next choice needs the real time.
                 mail.post([] if part.is_first else [before], GRADIENTS, sent)
                 num_done, was_forward = num_done + 1, False

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from diamond.compiler.islands.stages.estimates import estimate_stages
 from diamond.compiler.islands.stages.passes import limit_under_way
+from diamond.compiler.islands.stages.products import limit_room
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import find_frozen_tensors
@@ -51,7 +52,8 @@ def check_memory(job: StageJob, stage: int, own: Program, note: NoteFn) -> None:
         return
     device = own.mesh.abstract_mesh.abstract_device if all(limits) else None
     model = job.hosted, job.session.task, job.session.step_shapes
-    [estimate] = estimate_stages(*model, [job.parts[stage]], device)
+    part = job.parts[stage]._replace(room=limit_room(job.parts[stage].room, devices))
+    [estimate] = estimate_stages(*model, [part], device)
     # The blocks' inputs wait on the host for the backward pass of their microbatch.
     count = min(own.plan.accumulate, limit_under_way(estimate.kept, len(job.parts)))
     waiting = count * estimate.kept * len(devices)

@@ -45,7 +45,9 @@ def test_a_container_has_less_memory_than_its_host(tmp_path, monkeypatch):
 def test_a_close_estimate_only_warns(tmp_path):
     job = open_job(*open_model(), RunDirectory(tmp_path))
     program = job.make_program(jax.devices()[:1], 0).island.program
-    arguments = job.hosted, job.session.task, job.session.step_shapes, job.parts[:1]
+    # So small a card must not be asked for the memory of kept products.
+    parts = [job.parts[0]._replace(room=0)]
+    arguments = job.hosted, job.session.task, job.session.step_shapes, parts
     peak = room.estimate_stages(*arguments)[0].peak_bytes
 
     def check(limit):
