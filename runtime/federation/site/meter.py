@@ -32,6 +32,9 @@ from diamond.runtime.policy.daily_limit import charge_bytes
 # The count on disk is kept ahead of the true total by this share. The file then has to
 # be written only when the total has grown by that share, and not for every message.
 ADVANCE = 0.02
+# Early in a run, that share is less than a stage sends in a step, and the device would
+# wait for the disk in every step. For a post, the count is at least this far ahead.
+POST_ADVANCE_BYTES = 2**20
 
 
 class Meter:
@@ -51,11 +54,13 @@ class Meter:
         self.policies: Mapping[Path, Policy] = {}
         self.num_bytes = site_file.bytes
 
-    def reserve(self, total: int) -> None:
+    def reserve(self, total: int, *, is_post: bool = False) -> None:
         """Increases the run's total to `total`, or raises `QuotaError`."""
         if total > self._file.bytes:
+            # What is counted in advance would be lost to a policy's daily limit.
+            least = POST_ADVANCE_BYTES if is_post and not self.policies else 0
             try:
-                self._record(total + int(ADVANCE * (total - 1)))
+                self._record(total + max(int(ADVANCE * (total - 1)), least))
             except QuotaError:
                 self._record(total)
         self.num_bytes = max(self.num_bytes, total)
@@ -111,7 +116,8 @@ class MeteredLink:
         """
         with self._lock:
             so_far = max(self._meter.num_bytes, self.num_bytes)
-            self._meter.reserve(so_far + self._connection.estimate_sent_bytes(message))
+            size = self._connection.estimate_sent_bytes(message)
+            self._meter.reserve(so_far + size, is_post=isinstance(message, Post))
             # No line may overtake another, so that the log has the order of the wire.
             is_behind = self._line and getgeneratorstate(self._line) != GEN_CLOSED
             if isinstance(message, ParcelPiece):  # `log_block` has covered it.
@@ -127,7 +133,8 @@ class MeteredLink:
         """Does as `send` on another site's stream, which ends if the log fails."""
         with self._lock:
             so_far = max(self._meter.num_bytes, self.num_bytes)
-            self._meter.reserve(so_far + stream.transfers.estimate_sent_bytes(message))
+            size = stream.transfers.estimate_sent_bytes(message)
+            self._meter.reserve(so_far + size, is_post=True)
             stream.send(message, self._audit.record(message, f"site {site}"))
 
     def settle_peer(self, stream: Stream) -> None:

@@ -70,3 +70,12 @@ def test_heartbeats_pass_while_a_long_message_is_hashed():
     stream.send(POST, (stream._hear_beat(0, 0, frames.WINDOW_BYTES) for _ in range(2)))
     kinds = [next(written)[:1] for _ in range(3)]
     assert kinds == [frames.BEAT, frames.BEAT, frames.DATA]
+
+
+def test_small_posts_seldom_wait_for_the_disk(ends, monkeypatch):
+    link, _ = ends
+    totals = []
+    monkeypatch.setattr(SiteFile, "write", lambda file, _: totals.append(file.bytes))
+    for _ in range(9):
+        link.send(POST)
+    assert len(totals) == 1 and totals[0] > 9 * POST.num_bytes
