@@ -27,6 +27,7 @@ from diamond.runtime.actors.check import find_group_problem
 from diamond.runtime.actors.coordination import Coordinator, LogEventFn
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
+from diamond.runtime.actors.rounds.direct import DirectLink, LaunchedPeers
 from diamond.runtime.actors.rounds.duties import SharedDuties
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
@@ -41,6 +42,7 @@ from diamond.runtime.actors.transports.interface import (
     ReadAheadLink,
     WatchdogLink,
 )
+from diamond.runtime.actors.transports.peer_routes import connect_to_peers
 from diamond.runtime.assembly.pretrained import check_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.data import Batch
@@ -60,6 +62,7 @@ def open_job(
     warn: Callable[[str], None] = warnings.warn,
 ) -> Job:
     """Binds a session to its run directory. Under `hosted`, the members are stages."""
+    hosted = hosted._replace(is_direct=True) if hosted else None
     job = StageJob(hosted, session, run, warn) if hosted else Job(session, run, warn)
     job.recall_cut()
     return job
@@ -144,7 +147,9 @@ def run_member(
         inbox = ReadAheadLink(link)
         duties = partial(SharedStageDuties, job, program)
         member = stages.make_stage_member(job, host, duties, profiler)
-        member.run(watch(inbox), inbox.has_message)
+        peers = LaunchedPeers(connect_to_peers(inbox))
+        direct = DirectLink(inbox, inbox.has_message, host, peers)
+        member.run(watch(direct), direct.has_message)
 
 
 def compile_member(

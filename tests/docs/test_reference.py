@@ -74,8 +74,8 @@ def test_the_variables_are_those_of_the_source() -> None:
     files = [*Path("compiler").rglob("*.py"), *Path("runtime").rglob("*.py")]
     text = "".join(file.read_text(encoding="utf-8") for file in files)
     named = set(re.findall(r'"([A-Z]+_[A-Z_]+)"', text))
-    # With these, the launcher tells its own children where to find it.
-    named -= {"DIAMOND_COORDINATOR_SOCKET", "DIAMOND_COORDINATOR_HEARTBEAT"}
+    # With these, the launcher tells its own children where to find it and each other.
+    named -= {f"DIAMOND_COORDINATOR_{x}" for x in ("SOCKET", "HEARTBEAT", "PEERS")}
     assert {name for name in named if "DIAMOND" in name} <= set(VARIABLES) <= named
 
 

@@ -5,7 +5,11 @@ import subprocess
 import sys
 import time
 
+import numpy as np
+
 from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.actors.transports.interface import ReadAheadLink
+from diamond.runtime.actors.transports.peer_routes import connect_to_peers
 from diamond.runtime.actors.transports.processes import (
     SOCKET_ENV,
     connect_to_coordinator,
@@ -35,6 +39,17 @@ def echo(member, link):
                 descriptor = int(os.environ[SOCKET_ENV])
                 child = subprocess.Popen(["sleep", "600"], pass_fds=[descriptor])
                 link.send(RawMessage({"kind": "pid", "pid": child.pid}))
+            case "open routes":
+                link = ReadAheadLink(link)
+                send = connect_to_peers(link)
+                link.send(message)
+            case "write":
+                for size in message.header["sizes"]:
+                    letter = RawMessage({"kind": "letter"}, [np.ones(size, np.uint8)])
+                    send([*message.header["members"].values()], letter)
+            case "letter":
+                total = int(message.arrays[0].sum())
+                link.send(RawMessage({"kind": "read", "sum": total}))
             case _:
                 link.send(message)
 

@@ -68,11 +68,9 @@ def count_shared_bytes(
     for tensor, summed in zip(plan.tensors, passes.summed, strict=True):
         if tensor.path in holders and tensor.needs_gradient:
             # The owner sends the parameter, and the others each device's gradient.
-            is_owner = holders[tensor.path][0] == stage
-            count = (
-                tensor.elements
-                if is_owner
-                else summed.elements * hosted.num_host_devices
-            )
+            owner, *others = holders[tensor.path]
+            count = summed.elements * hosted.num_host_devices
+            if stage == owner:
+                count = tensor.elements * (len(others) if hosted.is_direct else 1)
             total += count * np.dtype(tensor.dtype).itemsize
     return total

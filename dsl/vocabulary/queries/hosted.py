@@ -26,12 +26,15 @@ class HostedPipeline(NamedTuple):
             and then that of the stages.
         saved_cut: The blocks of each stage with which the run began, as in `"9, 7"`.
             It is None for a new run, and empty if the checkpoints do not record them.
+        is_direct: Whether bytes and times are predicted for stages that send straight
+            to each other, and not through the coordinator.
     """
 
     scheme: Scheme
     pipeline: Pipeline
     axes: tuple[Axis, ...]
     saved_cut: str | None = None
+    is_direct: bool = False
 
     @property
     def axis(self) -> Axis:

@@ -15,14 +15,10 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from diamond.runtime.actors.messages import Message, to_typed
-from diamond.runtime.actors.rounds.protocol import (
-    TO_MEMBER,
-    Done,
-    Post,
-    Rollback,
-    Train,
-)
+from diamond.runtime.actors.rounds import protocol
+from diamond.runtime.actors.rounds.protocol import Done, Post, Rollback, Train
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.actors.transports.peer_routes import SendToPeers
 
 
 class Peers(Protocol):
@@ -116,7 +112,7 @@ class DirectLink:
 
     def _sort_arrival(self) -> None:
         """Waits for a message. A numbered post is held, and any other comes next."""
-        message = to_typed(self._link.receive(), TO_MEMBER)
+        message = to_typed(self._link.receive(), protocol.TO_MEMBER)
         if not isinstance(message, Post) or message.serials is None:
             self._next = message
             return
@@ -138,3 +134,20 @@ class DirectLink:
             elif place >= turn:
                 self.held.append((serial, post))
         return self._next
+
+
+class LaunchedPeers:
+    """The `Peers` under `diamondc launch`, whose transports know members by id."""
+
+    def __init__(self, send: SendToPeers) -> None:
+        self._send = send
+        self._members: dict[str, int] = {}
+
+    def begin(self, train: Train) -> None:
+        """Notes the member of each host. A launch trains only while all have one."""
+        self._members = train.members or {}
+
+    def send(self, post: Post) -> bool:
+        """Queues a copy for each recipient's member."""
+        self._send([self._members[str(host)] for host in post.to], post)
+        return True

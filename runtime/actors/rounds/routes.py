@@ -7,27 +7,16 @@ a route need not be in any order with the coordinator's messages.
 """
 
 from collections import defaultdict, deque
-from typing import Protocol
 
 from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.actors.rounds.protocol import Post
 
 
-class Routes(Protocol):
-    """One host's ways to the others. Posts of one sender and topic keep their order."""
-
-    def post(self, post: Post) -> None:
-        """Sends a post to the hosts that it names, without blocking."""
-
-    def take(self, sender: int, generation: int, topic: str) -> Post | None:
-        """Returns the oldest unread post of this kind, or None if none has come."""
-
-    def wait(self) -> None:
-        """Blocks until a further post may have come, or raises as `Inbox.wait` does."""
-
-
 class RelayedRoutes:
-    """The `Routes` that lead through the coordinator, which every host can reach."""
+    """One host's ways to the others. Posts of one sender and topic keep their order.
+
+    All lead over the link to the coordinator, which may divert them; see `direct.py`.
+    """
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
@@ -37,14 +26,14 @@ class RelayedRoutes:
         ].append(post)
 
     def post(self, post: Post) -> None:
-        """Sends one copy to the coordinator, whatever the number of recipients."""
+        """Sends a post to the hosts that it names, without blocking."""
         self._inbox.link.send(post)
 
     def take(self, sender: int, generation: int, topic: str) -> Post | None:
-        """Returns a post that the inbox has sorted in."""
+        """Returns the oldest unread post of this kind, or None if none has come."""
         queue = self._queues[sender, generation, topic]
         return queue.popleft() if queue else None
 
     def wait(self) -> None:
-        """Waits for the coordinator's next message."""
+        """Blocks until a further post may have come, or raises as `Inbox.wait` does."""
         self._inbox.wait()

@@ -8,7 +8,7 @@ import numpy as np
 
 from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.actors.rounds.protocol import Post
-from diamond.runtime.actors.rounds.routes import Routes
+from diamond.runtime.actors.rounds.routes import RelayedRoutes
 
 
 @dataclass
@@ -23,7 +23,7 @@ class Mailbox:
 
     host: int
     inbox: Inbox
-    routes: Routes
+    routes: RelayedRoutes
 
     def post(
         self,

@@ -75,8 +75,8 @@ class ReadAheadLink:
         self._inbox = queue.Queue[Message | Exception]()
         threading.Thread(target=self._read, daemon=True, name="read ahead").start()
 
-    def put(self, message: Message) -> None:
-        """Adds a message that has come another way. Any thread may call this."""
+    def put(self, message: Message | Exception) -> None:
+        """Adds a message, or an error, from another source. Any thread may call it."""
         self._inbox.put(message)
 
     def has_message(self) -> bool:

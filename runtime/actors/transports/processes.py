@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import os
 import queue
+import secrets
 import select
 import socket
 import subprocess
@@ -19,6 +20,7 @@ from collections.abc import Mapping, Sequence
 
 from diamond.runtime.actors.messages import Message, encode_message, receive_message
 from diamond.runtime.actors.transports.interface import Inbox, ListenerTransport
+from diamond.runtime.actors.transports.peer_routes import PEERS_ENV
 from diamond.runtime.devices import assign_devices
 from diamond.runtime.supervisor.blame import describe_exit
 from diamond.runtime.supervisor.workers import kill_process, start_process
@@ -188,12 +190,15 @@ class ProcessTransport(ListenerTransport):
         self._environment = dict(os.environ)
         self._devices_per_member, self._timeout = devices_per_member, timeout
         self._slots: dict[int, int] = {}  # member -> index of its device range
+        self._key = secrets.token_hex()  # With it, the members know each other.
 
     def start(self, member: int) -> None:
         """Spawns a member on the lowest range of devices that no live member uses."""
         in_use = {self._slots[live_member] for live_member in self._listeners}
         slot = next(i for i in itertools.count() if i not in in_use)
         environment = self._environment | assign_devices(slot, self._devices_per_member)
+        # A Ray actor has already set this, since the others are on other nodes.
+        environment.setdefault(PEERS_ENV, f"{member} {self._key}")
         listener = _ProcessListener(
             member, self._command, environment, self._timeout, self._inbox
         )

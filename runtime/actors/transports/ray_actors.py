@@ -50,10 +50,12 @@ class _ActorListener(threading.Thread):
         resources: Mapping[str, float],
         inbox: Inbox,
         note: Callable[[str], None],
+        listeners: Mapping[int, Any],
     ) -> None:
         super().__init__(daemon=True, name=f"member {member}")
         self._member, self._timeout = member, spec.timeout
         self._resources, self._inbox, self._note = resources, inbox, note
+        self._listeners = listeners  # those of all live members
         # Ray takes its built-in resources as separate arguments.
         custom_resources = dict(resources)
         actor_class = ray.remote(
@@ -62,7 +64,7 @@ class _ActorListener(threading.Thread):
             memory=custom_resources.pop("memory", None),
             resources=custom_resources,
             scheduling_strategy="SPREAD",  # limits the members lost with one node
-            max_concurrency=3,  # one thread each for send, receive and stop
+            max_concurrency=3,  # Only `receive` and `stop` can hold a thread for long.
         )(MemberActor)
         self._make_actor = partial(actor_class.remote, member, spec)
         self._actor = self._make_actor()
@@ -169,7 +171,11 @@ class _ActorListener(threading.Thread):
         try:
             # Wait for each call, because a threaded actor may reorder concurrent calls.
             while (message := self._outbox.get()) is not None:
-                self._fetch_result(self._actor.send.remote(message), float("inf"))
+                # An instruction that names other members brings their actors along.
+                named = message.header.get("members", {}).values()
+                peers = {m: x._actor for m in named if (x := self._listeners.get(m))}
+                call = self._actor.send.remote(message, peers)
+                self._fetch_result(call, float("inf"))
         except (TimeoutError, ray.exceptions.RayActorError):
             pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
@@ -238,9 +244,8 @@ class RayTransport(ListenerTransport):
 
     def start(self, member: int) -> None:
         """Requests an actor for `member`, without waiting for it to be scheduled."""
-        listener = _ActorListener(
-            member, self._spec, self._resources, self._inbox, self._note
-        )
+        shared = self._inbox, self._note, self._listeners
+        listener = _ActorListener(member, self._spec, self._resources, *shared)
         self._listeners[member] = listener
         listener.start()
 

@@ -40,6 +40,14 @@ def test_a_stage_holds_its_halves_of_two_bottlenecks_and_sends_only_their_values
     one_way = 8 * 8 * 2 * 4  # examples, tokens, values and bytes
     sent = [count_stage_bytes(*arguments, parts, stage)["stage"] for stage in range(3)]
     assert sent == [one_way, 2 * one_way, one_way]
+    # On direct routes, the owner of a shared parameter sends each other stage a copy.
+    hosted, *others = arguments
+    parts = [part._replace(paths=part.paths | {"embed"}) for part in parts]
+    relayed, direct = (
+        count_stage_bytes(each, *others, parts, 0)["stage"] - one_way
+        for each in (hosted, hosted._replace(is_direct=True))
+    )
+    assert direct == 2 * relayed > 0
 
 
 @pytest.mark.slow

@@ -3,15 +3,21 @@
 import json
 import os
 import signal
+from collections import Counter
 
 import pytest
 from click.testing import CliRunner
 
+from diamond.runtime.actors.journal import read_events
+from diamond.runtime.actors.messages import Message, encode_message
+from diamond.runtime.actors.transports.interface import ListenerTransport
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.commands.launch import launch as command
 from diamond.runtime.failures import SetupError
-from tests.helpers.launching import is_there, launch
-from tests.helpers.stages import write_scheme
+from diamond.runtime.storage.run_layout import RunDirectory
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.launching import is_there, launch, same_bits
+from tests.helpers.stages import simulate, write_scheme
 from tests.helpers.transports import TIMEOUT
 from tests.runtime.actors.transports.test_mesh_islands import (
     find_members,
@@ -60,6 +66,66 @@ def test_a_killed_stage_returns_and_the_other_stays(
     # A step sends 8 x 8 x 8 values in fp64 each way, and so does each repeated step.
     assert result["wire_bytes_per_step"] == {"stage": 4096}
     assert sent[0] == 10 * 4096
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+@pytest.mark.parametrize(
+    ("transport", "fate"), [("processes", "SIGSTOP"), ("ray", "SIGKILL")]
+)
+def test_direct_routes_spare_the_launcher_and_keep_the_bits_despite_a_loss(
+    transport, fate, request, tmp_path, monkeypatch
+):
+    settings = {"layers": 3, "mesh": "stage = 3", "model": "tied = true", "batch": 96}
+    text = write_scheme(
+        tmp_path,
+        train="clip = 0.5; checkpoint = 10",
+        steps=20,
+        microbatches=3,
+        **settings,
+    )
+    file, out = tmp_path / "stages.diamond", tmp_path / "run"
+    file.write_text(text)
+    options = ["--engine", "actors", "--hosts", "3", "--heartbeat", "30"]
+    if transport == "ray":
+        options += ["--ray", request.getfixturevalue("cluster").address]
+    carried, counts = Counter(), Counter()
+    send, receive = ListenerTransport.send, ListenerTransport.receive
+
+    def count(message):
+        carried[message.kind] += sum(map(len, encode_message(message)))
+        counts[message.kind] += 1
+
+    def send_and_count(self, member, message):
+        count(message)
+        send(self, member, message)
+
+    def receive_and_count(self, timeout):
+        match delivery := receive(self, timeout):
+            case _, Message() as message:
+                count(message)
+                if message.kind == "passed" and counts["passed"] == 12:
+                    os.kill(find_members(out)[1], getattr(signal, fate))
+        return delivery
+
+    monkeypatch.setattr(ListenerTransport, "send", send_and_count)
+    monkeypatch.setattr(ListenerTransport, "receive", receive_and_count)
+    arguments = [str(file), "--out", str(out), *options]
+    result = CliRunner().invoke(command, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    events = read_events(RunDirectory(out))
+    assert [x["step"] for x in events if x["event"] == "begun"] == [0, 10]
+    posted = [x["posted"]["stage"] for x in events if x["event"] == "met"]
+    # That is all that the launcher receives and sends, with headers and the recovery.
+    assert carried.total() < 0.05 * sum(posted)
+
+    relayed = simulate(text, tmp_path, tmp_path / "relayed")
+    saved = CheckpointReader(out / "checkpoints").load_arrays(20, ("",))
+    assert same_bits(saved, relayed.load_last())
+    # Two boundaries and the tied embedding are crossed both ways, and each of the three
+    # stages sends two others its share of the norm.
+    embedding = saved["params/embed"].nbytes
+    assert posted[:10] == [4 * 96 * 8 * 8 * 8 + 2 * embedding + 6 * 8] * 10
 
 
 @pytest.mark.slow
