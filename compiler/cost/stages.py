@@ -9,6 +9,9 @@ message waits its turn on the sender's uplink, and reaches the coordinator one l
 after its last byte has left. Only then does it queue for the receiver's downlink. On
 both ways it also queues for the coordinator's own link. Relaying itself counts as free.
 
+On a direct route, nobody waits for the last byte. A message comes down the receiver's
+link while it goes up the sender's, but it goes up once for each receiver.
+
 The replicas of a pipeline are simulated one at a time, as if all were alike. Their
 exchanges use the same connections as the activations. A delay therefore hides the
 latency of a round, but the activations still wait behind its bytes.
@@ -32,13 +35,14 @@ class Transfer(NamedTuple):
     """The seconds for which a message occupies an uplink and then a downlink.
 
     `hub` has those for which it occupies the coordinator's link meanwhile, on its way
-    in and on its way out.
+    in and on its way out. A message that `is_direct` bypasses the coordinator.
     """
 
     upload: float = 0.0
     download: float = 0.0
     latency: float = 0.0
     hub: tuple[float, float] = (0.0, 0.0)
+    is_direct: bool = False
 
 
 class StageTimes(NamedTuple):
@@ -165,12 +169,25 @@ class _Simulation:
         self._unread[host][topic] -= count
 
     def _post(self, host: int, to: Iterable[int], topic: str, sent: Transfer) -> None:
-        """Uploads a message once, and has the coordinator relay it to each receiver."""
+        """Uploads a message for each receiver, or once for the coordinator to relay."""
+        if sent.is_direct:
+            for other in to:
+                start = max(self._uplinks[host], self._now)
+                self._uplinks[host] = start + sent.upload
+                stream = partial(self._stream, other, topic, sent)
+                self._schedule(start + sent.latency, stream)
+            return
         end = self._uplinks[host] = max(self._uplinks[host], self._now) + sent.upload
         self._hub[0] = max(self._hub[0], self._now) + sent.hub[0]
         arrival = max(end, self._hub[0]) + sent.latency
         for other in to:
             self._schedule(arrival, partial(self._relay, other, topic, sent))
+
+    def _stream(self, host: int, topic: str, sent: Transfer) -> None:
+        """Downloads a direct message, whose first byte has reached a host's link."""
+        self._downlinks[host] = max(self._downlinks[host], self._now) + sent.download
+        end = max(self._downlinks[host], self._now + sent.upload)
+        self._schedule(end + sent.latency, partial(self._deliver, host, topic))
 
     def _relay(self, host: int, topic: str, sent: Transfer) -> None:
         self._hub[1] = max(self._hub[1], self._now) + sent.hub[1]

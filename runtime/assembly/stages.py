@@ -39,6 +39,8 @@ from diamond.runtime.data.compact import estimate_packed_shapes
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import wrap_value_errors
 
+DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
+
 
 class StageReport(NamedTuple):
     """The costs of a pipeline whose stages have hosts of their own.
@@ -46,7 +48,7 @@ class StageReport(NamedTuple):
     Attributes:
         hosted: The pipeline, with all lengths in steps.
         stages: The estimate of each stage.
-        time: The time of a step, or None if the scheme names no `device`.
+        time: The time of a relayed step, or None if the scheme names no `device`.
         is_compiled: Whether the memory is that of XLA's compiler, and no estimate.
         batch_bytes: What the first site also uploads in a step under `serve`, where
             the others have no data.
@@ -102,6 +104,7 @@ class StageReport(NamedTuple):
             "batch_bytes": self.batch_bytes,
             "step_seconds": self.time and self.time.step.seconds,
             "fast_link_seconds": self.time and self.time.step.compute,
+            "direct_step_seconds": self.machine and self._time_direct(self.machine),
         }
 
     def describe(self) -> str:
@@ -155,8 +158,13 @@ class StageReport(NamedTuple):
     def _command(self) -> str:
         return f"launch --engine actors --hosts {self.hosted.num_hosts}"
 
+    def _time_direct(self, machine: Machine) -> float:
+        """Returns the seconds of a step whose stages send straight to each other."""
+        direct = self.hosted._replace(is_direct=True)
+        return estimate_pipeline_time(direct, self.stages, machine).step.seconds
+
     def _describe_time(self) -> list[str]:
-        if self.time is None:
+        if self.time is None or self.machine is None:
             return [
                 "for idle shares and the time of a step, name a device, as with "
                 "`--set hardware.device=a100`"
@@ -171,8 +179,11 @@ class StageReport(NamedTuple):
             rows.append([f"  waiting for {name}", format_seconds(max(seconds, 0)), ""])
         for run in price_stage_runs(self.hosted, step, scheme.train.steps):
             rows += ([*cells, ""] for cells in tabulate_tariff(scheme, [run]))
-        note = "a message crosses two links: the sender's, and then the receiver's"
-        return [*format_table(rows), note]
+        notes = ["these figures assume that the coordinator relays every message"]
+        direct = format_seconds(self._time_direct(self.machine))
+        if direct != format_seconds(step.seconds):
+            notes.append(f"{DIRECT_ROUTES}, a step takes {direct}")
+        return [*format_table(rows), *notes]
 
 
 def advise_on_memory(scheme: Scheme) -> str:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from diamond.compiler.cost.machine import Machine, is_bus
+from diamond.compiler.islands.stages.timing import estimate_pipeline_time
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import iter_strategy_axes
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
@@ -20,6 +21,7 @@ from diamond.dsl.vocabulary import Clicks, NoCompression, Pipeline, Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.assembly.stages import DIRECT_ROUTES
 from diamond.runtime.comparison.intervals import MARGIN
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
@@ -95,6 +97,11 @@ def search_file(
     search = Search(decisions, pricer, goal, note)
     best = search.run()
     _warn_of_slow_pipeline(search, best, note)
+    if best.hosted:
+        direct = best.hosted._replace(is_direct=True)
+        step = estimate_pipeline_time(direct, best.stages, machine).step
+        other = f"the first row takes {format_seconds(step.seconds)} a step"
+        note(f"the times assume that the coordinator relays; {DIRECT_ROUTES}, {other}")
     if goal.engine is None and find_planned_stages(best.scheme):
         hosts = Pricer(source, overrides, root, machine, "actors")
         _suggest_hosts(search, best, hosts.price(best.values), note)

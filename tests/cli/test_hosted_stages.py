@@ -193,6 +193,8 @@ def test_a_thin_link_gets_many_microbatches_and_a_fast_one_few():
     assert "`compression = auto`" in notes
     explained = report(write(pipeline="microbatches = 16", link="1 Mbit/s, 1 us"))
     assert search.get_run(best).step == explained.time.step
+    direct = format_seconds(explained.serialize()["direct_step_seconds"])
+    assert re.search(f"relays.* direct routes.* {direct} a step", notes)
     assert best.memory == max(stage.peak_bytes for stage in explained.stages)
     fast = [search.pricer.price_at(x, "stage", 1e15) for x in search.list_candidates()]
     best = min(fast, key=lambda each: search.get_run(each).seconds)

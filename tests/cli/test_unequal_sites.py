@@ -1,6 +1,7 @@
 """`explain` and `plan` use the device and the link of each site."""
 
 import functools
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from diamond.compiler.plan.text import format_plan
 from diamond.compiler.plan.transports import FRAME_RATIO
 from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.diagnostics.wording import format_seconds
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices
@@ -133,6 +135,13 @@ def test_each_stage_has_its_own_link_speed_and_verdict():
     assert unequal == approx(size * (1 + 1 / 2 + 1 / 4 + 1 / 8) + 6 * 3600)
     limited = wait("4 B/s; link coordinator = 1 B/s, 1 h, down = 2 B/s")
     assert limited == approx(size * (2 + 2 / 2) + 4 * 3600)
+
+    # A direct route has the rate of its slower end, whatever the coordinator's link.
+    links = "link stage = 4 B/s, 1 h, down = 8 B/s; link coordinator = 1 B/s, 9 h"
+    both = report(f"device = l4; {links}")
+    direct = both.serialize()["direct_step_seconds"]
+    assert direct == approx(2 * size / 4 + 4 * 3600)
+    assert re.search(f"direct routes.* takes {format_seconds(direct)}", both.describe())
 
     slow = report(f"device = [l4, {gpu('10 kB', 0.001)}]")
     assert slow.time.idle_shares[0] > 0.9 > 0.1 > slow.time.idle_shares[1]

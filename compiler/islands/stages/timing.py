@@ -1,11 +1,14 @@
 """Predicts the time and the uploads of stages on their own hosts, from their estimates.
 
-The `link` of the stages' axis describes each host's connection to the coordinator. Its
+The `link` of the stages' axis describes each host's connection to the network. Its
 `latency` is one way over that connection, so a message between two stages pays it
 twice. As on any axis, its `bandwidth` is that of one device in each direction, and a
 host has that of all its devices together. The exchanges between replicas go over the
 same connection, at the speed of the replicas' `link`. Each host may have a device and
 a link of its own, and all share that of the coordinator.
+
+Messages count as relayed by the coordinator, which works for any sites. Only under
+`hosted.is_direct` do those between stages bypass it, as they do under `launch`.
 
 `cost/stages.py` simulates the step.
 """
@@ -129,13 +132,16 @@ def _time_transfer(
 ) -> Transfer:
     """Returns the times of a message of which so many bytes go up, and come down."""
     out, into = ([sites.find_host_rates(hosted, axis, x) for x in end] for end in ends)
-    hub = sites.find_slowest_rates(sites.find_hub_link(hosted.scheme))
+    # The coordinator computes the exchanges of replicas, so those are never direct.
+    is_direct = hosted.is_direct and axis == hosted.axis
+    hub_link = None if is_direct else sites.find_hub_link(hosted.scheme)
+    hub = sites.find_slowest_rates(hub_link)
     up, down = min(x.up for x in out), min(x.down for x in into)
     # The simulation charges the same latency on both ways, so it gets their mean.
     latency = hub.latency + sum(max(x.latency for x in end) for end in (out, into)) / 2
     bits = 8 * hosted.num_replicas  # All replicas share the coordinator's link.
     relayed = bits * upload / hub.down, bits * download / hub.up
-    return Transfer(8 * upload / up, 8 * download / down, latency, relayed)
+    return Transfer(8 * upload / up, 8 * download / down, latency, relayed, is_direct)
 
 
 def _count_messages(hosted: HostedPipeline, stage: StageEstimate) -> dict[str, float]:

@@ -60,3 +60,16 @@ def test_tied_ends_send_a_gradient_and_then_a_parameter():
 def test_a_delay_hides_the_latency_of_a_round_but_not_its_bytes(round_, waits, extra):
     stages = make_stages(2, round=round_, waits_for_round=waits)
     assert simulate_step(stages, 1) == approx(8 + extra)
+
+
+@pytest.mark.parametrize(("upload", "download"), [(100, 10), (10, 100)])
+def test_a_direct_message_crosses_both_links_at_once(upload, download):
+    message = Transfer(upload, download, latency=0.5, is_direct=True)
+    assert simulate_step(make_stages(2, message), 1) == approx(8 + 2 * (100 + 1))
+    # The slower direction of a middle stage's link still serves both neighbors.
+    assert simulate_step(make_stages(3, message), 200) == approx(200 * 200, rel=0.03)
+
+
+def test_a_direct_message_is_uploaded_for_each_recipient():
+    stages = [StageTimes(0, 0, norm=Transfer(upload=100, is_direct=True))] * 4
+    assert simulate_step(stages, 1) == approx(3 * 100)
