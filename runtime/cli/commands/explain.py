@@ -104,8 +104,10 @@ def explain(
     last section prices that, and all others describe the mesh engine. In JSON, it is
     `hosted_stages`. It has each stage's memory, upload and idle time, and the time of a
     simulated step. The `link` of the stages' axis there joins each host to the
-    launcher. Its bandwidth holds in each direction, and its latency is one way, so a
+    network. Its bandwidth holds in each direction, and its latency is one way, so a
     message between stages pays that twice. An upload includes headers and TCP's frames.
+    The figures assume that the coordinator relays every message. A further line, or
+    `direct_step_seconds`, has the time of a step on direct routes, as under `launch`.
 
     Given a diagnostic code such as D021, shows its meaning and how to fix it.
 
