@@ -189,7 +189,7 @@ def _time_stage(
         time_pass("forward", stage.activations),
         time_pass("backward", stage.gradients),
         update.seconds - update.exposed.get(stage.plan.axes[0].name, 0.0),
-        max_under_way=limit_under_way(stage.kept, hosted.axis.size),
+        max_under_way=limit_under_way(stage.kept + stage.products, hosted.axis.size),
         **transfers,
     )
 
