@@ -50,8 +50,8 @@ CASES = {
         {"model": replace(GATED, layers=6), "optimizer": MUON, "remat": "block"},
     ),
     "gated shards": (
-        [("lane", 2, Sequence("ring")), ("chip", 2, Tensor()), STAGES],
-        {"model": replace(GATED, positions="learned", experts=2)},
+        [("lane", 2, Sequence("all_to_all")), ("chip", 2, Tensor()), STAGES],
+        {"model": replace(GATED, heads=4, positions="learned", experts=2)},
     ),
     "offload": (
         [("site", 2, {})],

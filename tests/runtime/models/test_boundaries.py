@@ -193,11 +193,11 @@ def test_tokens_that_share_rows_have_different_anchors(vocab_size, rows):
 
 def test_a_shared_gate_is_the_sum_of_two_rows():
     boundary = Boundary(GATED, 30_001, 1.0, 0)
-    table = np.random.default_rng(0).normal(size=(301, 8)).astype("float32")
+    table = np.random.default_rng(0).normal(size=(300, 8)).astype("float32")
     assert boundary.decoder_gates.shape == table.shape
     boundary.decoder_gates = nnx.Param(jax.numpy.asarray(table))
     found = jax.jit(lambda x: boundary.look_up(x))(np.array([1000])).decoder_gates
-    expected = 1 + table[1000 % 151] + table[151 + 1000 % 150]
+    expected = 1 + table[1000 % 150] + table[150 + 1000 % 149]
     np.testing.assert_allclose(found[0], expected, 0, 1e-6)
 
 
