@@ -89,6 +89,8 @@ class StageFunction:
         shapes: The shapes of that tree. Only those of its first block are read.
         scheme: Says how blocks are recomputed, and where the model has bottlenecks.
         path: Where the model has its blocks.
+        folds_encoder: See `LoopSettings`. The cut is chosen without it, since it weighs
+            all blocks by the first one.
     """
 
     def __init__(
@@ -97,10 +99,11 @@ class StageFunction:
         shapes: Params,
         scheme: Scheme,
         path: str,
+        folds_encoder: bool = False,
     ) -> None:
         self.path, self.num_blocks = path, len(lift_blocks(shapes, path)[BLOCKS])
         layers = select_block(shapes, 0, path)
-        self.sections = Sections(function, layers, self.num_blocks, path)
+        self.sections = Sections(function, layers, self.num_blocks, path, folds_encoder)
         self._remat, self._bottleneck = scheme.train.remat, get_bottleneck(scheme)
         # With `jit`, the blocks that compute the same function share a trace.
         static = () if self._bottleneck is None else 3

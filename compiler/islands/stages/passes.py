@@ -142,7 +142,7 @@ class StagePasses:
         if self.keeps_inputs:
             # Whatever else a block saved would take a third pass to compute.
             scheme = replace(scheme, train=replace(scheme.train, remat="full"))
-        self._train = StageFunction(loss, shapes, scheme, path)
+        self._train = StageFunction(loss, shapes, scheme, path, folds_encoder=True)
         measure = make_device_measure(context._replace(task=task))
         self._measure = StageFunction(measure, shapes, hosted.scheme, path)
 
