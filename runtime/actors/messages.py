@@ -114,7 +114,8 @@ class Message:
     def export_fields(self) -> dict[str, Any]:
         """Returns the header without the kind."""
         values: dict[str, Any] = {}
-        for key, declared in _index_fields(type(self)).items():
+        cls: type = type(self)
+        for key, declared in _index_fields(cls).items():
             if is_dataclass(value := getattr(self, declared.name)):
                 values |= {x.name: getattr(value, x.name) for x in fields(value)}
             elif value is not None or declared.default is not None:

@@ -45,7 +45,7 @@ def find_room(hosted: HostedPipeline, stage: int) -> int:
 
 def limit_room(room: int, devices: Sequence[jax.Device]) -> int:
     """Returns less `room` if a stage's real devices are smaller than the named ones."""
-    limits = [(each.memory_stats() or {}).get("bytes_limit") for each in devices]
+    limits = [(each.memory_stats() or {}).get("bytes_limit", 0) for each in devices]
     if not all(limits):  # A CPU's devices report none.
         return min(room, _SURE_BYTES // len(devices))
     # The answer is all or nothing, so that a driver's few megabytes do not decide it.
@@ -66,17 +66,18 @@ class CutPasses:
 
     def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
         traced, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-        self._trees = [jax.tree.structure(each) for each in shapes]
+        self._trees: list[Any] = [jax.tree.structure(each) for each in shapes]
         are_used = [True] * len(traced.out_avals)
         live = dce_jaxpr(traced.jaxpr, are_used, instantiate=True)[0]
         run = partial(run_jaxpr, live, should_inline=_hides_products)
         flat = jax.make_jaxpr(lambda *x: run([*traced.consts, *jax.tree.leaves(x)]))
         self._whole = flat(*arguments)
         jaxpr = self._whole.jaxpr
-        *known, gradients = jax.tree.structure(arguments).unflatten(jaxpr.invars)
+        tree = jax.tree.structure(arguments)
+        *known, gradients = jax.tree.unflatten(tree, jaxpr.invars)
         products = _find_products(jaxpr, *map(jax.tree.leaves, (known[1], gradients)))
 
-        def select(equations: Any, inputs: Any, outputs: Any) -> core.Jaxpr:
+        def select(equations: Any, inputs: Any, outputs: Any) -> Any:
             needed = select_needed(equations, outputs)
             inputs = jax.tree.leaves(inputs)
             return jaxpr.replace(eqns=needed, invars=inputs, outvars=outputs)
