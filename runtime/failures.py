@@ -154,6 +154,25 @@ def is_out_of_memory(error: BaseException) -> bool:
     return is_from_jax and any(message in text for message in _MEMORY_MESSAGES)
 
 
+def describe_savings(remat: str, may_quantize: bool, *, is_stage: bool) -> str:
+    """Advises on the settings by which the same model needs less of a device's memory.
+
+    Args:
+        remat: The present value of that setting.
+        may_quantize: Whether to suggest a frozen base in four bits.
+        is_stage: Whether the memory is that of a stage with a host of its own.
+    """
+    ways = ["`accumulate`", "`zero`", "`offload = parameters`"]
+    if is_stage:
+        ways = ["other `blocks`", "more `microbatches`", "several devices for a stage"]
+    if may_quantize:
+        ways.append("`lora(base = nf4)` in a new run")
+    # Each of these saves more than the one before it, and is slower.
+    further = {"none": ["products", "block"], "products": ["block"]}.get(remat, [])
+    ways += [f"`remat = {value}`" for value in further]
+    return f"use {', '.join(ways)}, or more stages"
+
+
 @contextlib.contextmanager
 def explain_out_of_memory(
     get_plan: "Callable[[], Plan]", *, is_stage: bool = False
@@ -182,13 +201,10 @@ def explain_out_of_memory(
         ]
         for usage in (plan := get_plan()).memory:
             lines.append(f"  {usage.name}: {format_bytes(usage.bytes)}")
-        if plan.remat != "block":
-            lines.append("a transformer's activations shrink with `remat = block`")
         frozen_types = {x.dtype for x in plan.tensors if not x.is_updated}
-        if frozen_types and "uint8" not in frozen_types:  # That is a quantized kernel.
-            lines.append("frozen weights shrink with `lora(base = nf4)`, in a new run")
-        if is_stage:
-            lines.append("`blocks` in `pipeline` can give this stage fewer blocks")
+        # A quantized kernel is an array of bytes.
+        may_quantize = bool(frozen_types) and "uint8" not in frozen_types
+        lines.append(describe_savings(plan.remat, may_quantize, is_stage=is_stage))
         raise _OutOfMemoryError("\n".join(lines)) from error
 
 

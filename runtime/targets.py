@@ -34,6 +34,7 @@ from diamond.runtime.devices import (
 from diamond.runtime.failures import (
     OUT_OF_MEMORY_ADVICE,
     SetupError,
+    describe_savings,
     format_reason,
     is_out_of_memory,
     wrap_value_errors,
@@ -231,13 +232,8 @@ def describe_fit(
     if not is_whole:
         lines.append("  that is without the activations, which only `--certify` counts")
     if num_bytes > usable:
-        lines += [
-            "  activations shrink with `remat = products`, more with `remat = block`, "
-            "and with `accumulate`",
-            "  parameters shrink with `zero` or `offload = parameters`, or else with "
-            "more stages, and frozen ones with `lora(base = nf4)`",
-            f"  or else {OUT_OF_MEMORY_ADVICE}",
-        ]
+        savings = describe_savings("none", may_quantize=True, is_stage=False)
+        lines += [f"  {savings}", f"  or else {OUT_OF_MEMORY_ADVICE}"]
     if device and device.platform == "gpu":
         share = read_gpu_share()
         if usable < num_bytes <= device.memory:

@@ -37,7 +37,7 @@ from diamond.runtime import targets
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.data.compact import estimate_packed_shapes
 from diamond.runtime.devices import count_usable_bytes
-from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.failures import describe_savings, wrap_value_errors
 
 DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
 
@@ -188,12 +188,8 @@ class StageReport(NamedTuple):
 
 def advise_on_memory(scheme: Scheme) -> str:
     """Returns the ways to make a stage smaller that the scheme has not taken yet."""
-    ways = ["other `blocks`", "more stages", "more `microbatches`"]
-    if getattr(scheme.train.adapt, "base", None) not in ("nf4", "mxfp4"):
-        ways.append("`adapt = lora(base = nf4)`")
-    if scheme.train.remat != "block":
-        ways.append("`remat = block`")
-    return f"use {', '.join(ways)}, or several devices for a stage"
+    may_quantize = getattr(scheme.train.adapt, "base", None) not in ("nf4", "mxfp4")
+    return describe_savings(scheme.train.remat, may_quantize, is_stage=True)
 
 
 def find_runnable_stages(scheme: Scheme) -> HostedPipeline | None:
