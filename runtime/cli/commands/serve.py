@@ -112,7 +112,8 @@ def serve(
     model. Only site 0 needs the data, and sends the tokens to the others. This machine
     relays them and all activations, so it sees the data. It also keeps a copy of what
     the stages have trained, from which a lost site is replaced or the model is cut
-    anew. A site needs only its stage's files of a Hugging Face model.
+    anew. A site needs only its stage's files of a Hugging Face model. With
+    `join --listen`, neighboring stages bypass the relay.
 
     A pipeline inside an axis of replicas runs on the devices of each site, unless
     --hosts counts the stages of all replicas. With S stages, site r * S + s is then

@@ -18,4 +18,5 @@ If the run's record is lost, `rebuild.py` first recovers it from the sites.
 `serving.py` chooses once between what replicas and stages need, such as
 `stage_questions.py`. `roster.py` publishes which sites are connected, and what
 `group_watch.py` knows of stages. `base_pins.py` compares their pretrained weights.
+`introductions.py` tells neighboring stages how to reach each other.
 """

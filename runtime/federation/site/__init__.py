@@ -20,6 +20,7 @@ The member talks to the coordinator through a stack of *links*. Each has `send` 
     masking.py        masks the site's values, if the scheme asks for that
     ../relay.py       cuts a contribution into pieces, and joins the results
     leaving.py        puts a stop signal off until all sites have saved
+    routes.py         sends a stage's posts to its neighbors, or else has them relayed
     meter.py          counts and logs what leaves, and decodes what arrives
 
 `state.py` keeps the site's identity, files and logs from one connection to the next.

@@ -1,9 +1,9 @@
 """Plans a pipeline whose stages are sites, so that no machine holds the whole model.
 
 Site i runs stage i of the pipeline on the outermost axis, with the steps of
-`actors/stages/`. The sites accept no connection, so every message between two stages,
-a *post*, goes through the coordinator. If the pipeline has replicas, site r S + s runs
-stage s of S in replica r.
+`actors/stages/`. A message between two stages, a *post*, goes through the coordinator
+unless it has a direct route (`neighbors.py`). If the pipeline has replicas, site
+r S + s runs stage s of S in replica r.
 
 Start reading at `study.py`. Both ends derive the following from it:
 

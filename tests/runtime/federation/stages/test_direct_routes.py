@@ -6,6 +6,7 @@ import threading
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
@@ -13,15 +14,17 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.protocol import Instruction, Post, Train
+from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.coordinator.introductions import Introductions
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network import hub, peers
+from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import ForeignServerError, RefusedError
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.record import Record, SiteFile
-from diamond.runtime.federation.site import meter, routes
+from diamond.runtime.federation.site import compilation_cache, join, meter, routes
 from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.stages import neighbors
@@ -29,6 +32,7 @@ from diamond.runtime.federation.stages.disclosure import DIRECT
 from diamond.runtime.federation.stages.posts import Form, Route, Timetable
 from diamond.runtime.monitoring import group
 from diamond.runtime.monitoring.group_text import format_group
+from tests.cli.conftest import call as call
 from tests.helpers import hubs
 from tests.helpers.stages import write_scheme
 
@@ -344,3 +348,23 @@ def test_a_site_that_begins_to_listen_is_asked_again(tmp_path):
     port = peers.Port("a:1", "b:1")
     assert [*map(join, (None, port, port, None))] == [False, True, True, True]
     assert covers == [False, True, False, True, True]
+
+
+def test_join_has_a_port_only_if_it_is_asked_to(call, tmp_path, monkeypatch):
+    def stop(invitation, name, options, progress):
+        ports.append(options.port)
+        raise SetupError("stopped")
+
+    ports, local = [], make_port().listen
+    monkeypatch.setattr(join, "join_study", stop)
+    monkeypatch.setattr(compilation_cache, "keep_compiled", lambda *_: MagicMock())
+    monkeypatch.setattr(join_command, "_claim_memory", hubs.allow)
+    authority = Authority.create(tmp_path, name="study", num_sites=2, address=local)
+    command = "join", authority.invite(1), "--out", tmp_path / "site"
+    call(*command)
+    call(*command, "--listen", local)
+    call(*command, "--listen", local, "--address", "a.example:70")
+    assert "needs --listen" in call(*command, "--address", local)[2]
+    with hubs.listening(hubs.allow) as taken:
+        assert "choose another port" in call(*command, "--listen", taken)[2]
+    assert ports == [None, (local, local), (local, "a.example:70")]

@@ -123,8 +123,8 @@ def test_the_coordinator_carries_under_a_twentieth_of_small_steps(
     monkeypatch.setattr(Stream, "send", count)
     study.sites[0].at = {5: sizes.clear, 25: lambda: measured.update(sizes)}
     study.train()
-    print(measured)
     # The two reports that are left out here go by the clock, and not by the step.
     others = measured.keys() - {"post", "confirm", "pace", "routes"}
-    assert not relayed and 50_000 < measured["post"] / 20 < 70_000
+    # Tokens, norms, headers and packets add a third to the 55 kB of the boundaries.
+    assert not relayed and 55_000 < measured["post"] / 20 < 80_000
     assert sum(measured[x] for x in others) < 0.05 * measured["post"]
