@@ -162,6 +162,7 @@ def test_one_port_serves_both_directions_and_all_is_counted(open_chain, monkeypa
         assert 17 * 8000 < logged < min(site.meter.num_bytes, site.link.num_bytes)
     assert ["is open" in str(x.notes) for x in chain.sites] == [False, True, False]
     monkeypatch.setattr(meter, "charge_bytes", lambda *_: "used up")
+    first.meter.close()  # This gives back what was counted in advance.
     with pytest.raises(protocol.QuotaError):
         first.routes.send(make_post(BATCH))
 
