@@ -168,7 +168,7 @@ class Boundary(nnx.Module):
 
     def encode(self, y: jax.Array, origin: Origin, rows: TokenRows) -> jax.Array:
         """Returns the narrow tensor, given the output `y` of a segment's last block."""
-        if origin.narrow is None:
+        if origin.narrow is None or rows.encoder_gates is None:
             return project(y - origin.wide, self.encoder[...])
         added = (y - origin.wide) * rows.encoder_gates
         return origin.narrow + project(added, _add_basis(self.encoder[...]))

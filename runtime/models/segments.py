@@ -67,7 +67,8 @@ class Segments(NamedTuple):
         stream = x[0] if isinstance(x, tuple) else x
         z = stream[..., : self.boundaries[0][0].narrow_width]
 
-        def begin() -> tuple[jax.Array, Origin]:
+        def begin() -> Any:
+            """Returns the input of the segment's first block, and its `Origin`."""
             # An ungated origin does not depend on z, which only the first block has.
             carried = jnp.zeros_like(z) if self._num_carried else None
             first = self.embedded, Origin(self.embedded, carried)
