@@ -66,7 +66,7 @@ def test_a_stale_post_is_dropped_and_an_early_one_waits_for_its_instruction():
     stale, early = sender.direct
     assert recipient.read(Rollback(), stale, early) == [Rollback()]
     assert recipient.read(start(2), stale, early) == [start(2), post]
-    assert not recipient.link._held
+    assert not recipient.link.held
 
 
 def test_a_post_waits_until_it_is_due():
