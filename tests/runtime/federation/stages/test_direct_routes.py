@@ -369,3 +369,12 @@ def test_join_has_a_port_only_if_it_is_asked_to(call, tmp_path, monkeypatch):
     with hubs.listening(hubs.allow) as taken:
         assert "choose another port" in call(*command, "--listen", taken)[2]
     assert ports == [None, (local, local), (local, "a.example:70")]
+
+
+def test_sites_that_only_dial_hang_up_on_a_revoked_neighbor(open_chain):
+    chain = open_chain({1: make_port()})
+    first, middle, last = chain.wait_until_direct()
+    chain.sites.remove(middle)  # It ignores the coordinator, and keeps its port open.
+    chain.served.authority.revoke(1)
+    chain.wait(lambda: not (first.peers.cards or last.peers.cards))
+    assert not (first.peers.find(1) or last.peers.find(1))
