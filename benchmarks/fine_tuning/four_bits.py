@@ -12,8 +12,14 @@ padding, and computes logits only for the answers. All three take turns, in one 
 on one core. The first step, in which Diamond compiles, is not counted.
 """
 
+from benchmarks.thin_links.frontier import footing
+
+if __name__ == "__main__":
+    # On one core, no idle thread spins on either side's account. Both sides also keep
+    # freed memory, as under `diamondc run`, which must be set before any thread starts.
+    footing.take(-1)
+
 import argparse
-import os
 import tempfile
 import time
 from functools import partial
@@ -145,8 +151,6 @@ def main() -> None:
     parser.add_argument("--chats", type=int, default=80, help="for one epoch")
     parser.add_argument("--download", action="store_true")
     options = parser.parse_args()
-    # On one core, no idle thread spins on either side's account.
-    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     folder = snapshot_download(job.MODEL, allow_patterns=job.FILES)
     base = load_quantized(folder, options.download)
