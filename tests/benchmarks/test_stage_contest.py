@@ -4,57 +4,76 @@ import itertools
 import math
 from collections import Counter
 
+import jax
 import numpy as np
 import pytest
 
-from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS, TARGET
+from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS
 from benchmarks.thin_links.stage_contest import report, trials
 from benchmarks.thin_links.stage_contest.results import Results
-from benchmarks.thin_links.stage_contest.trials import (
-    CONTENDERS,
-    RATES,
-    Run,
-    Schedule,
-    Trial,
-)
+from benchmarks.thin_links.stage_contest.trials import Pace, Run, Schedule, Trial
+from diamond.runtime.comparison.journal import Journal
 from tests.helpers.machines import needs_network
 
 
 def test_the_table_comes_from_equal_tuning_and_fresh_seeds(tmp_path):
-    trained, clocked = [], []
+    trained, paced, clocked = [], [], []
 
-    def train(trial, num_steps):
-        trained.append(trial)
-        needed = 100 + 10 * abs(math.log(trial.lr / 3e-3)) + 320 / trial.narrow
-        return [(0, TARGET + 1), (num_steps, TARGET + 1 - num_steps / needed)]
+    def train(trial, num_steps, target):
+        trained.append((trial, num_steps))
+        # The lowest rate diverges, and only the subspace network likes the highest.
+        lowest, middle, highest = trials.LEARNING_RATES[trial.optimizer]
+        if trial.lr == lowest:
+            return [(num_steps, math.nan)]
+        costs = {"plain": 1, "diamond": 1.1, "subspace": trial.seed / 10, "lone": 4}
+        cost = max(costs[trial.model], 1)
+        cost += trial.lr != (highest if trial.model == "subspace" else middle)
+        steps = range(100, num_steps + 1, 100)
+        return [(step, trial.seed - step / cost) for step in steps]
 
-    def time_step(trial, schedule, rate):
-        bubble = 1 + abs(math.log2(schedule.num_microbatches / 16))
-        link = trial.narrow / 16 if rate == "500kbit" else 1
-        return link * bubble * (2 if schedule.order == "gpipe" else 1)
+    def measure_paces(trial, schedule):
+        paced.append((trial.model, schedule))
+        unit = {"direct": 1, "relayed": 2, "gpipe": 4, "1f1b": 5}[schedule.kind]
+        unit -= schedule.is_compiled
+        count = schedule.num_microbatches
+        seconds = {"2mbit": unit * count / 2, "500kbit": unit * 16 / count}
+        return {rate: Pace(x, 200, 6) for rate, x in seconds.items()}
 
-    def clock(trial, schedule, rate):
-        clocked.append((trial.seed, trial.lr, trial.narrow, schedule[:1], rate))
-        return Run(100, 100 if trial.contender == "diamond" else 10 * trial.seed, [5])
+    def clock(trial, schedule, rate, target):
+        clocked.append((trial.lr, trial.seed, schedule, rate, target))
+        return Run(670, 693)
 
     results = Results(
         tmp_path / "journal",
         curve=train,
-        pace=time_step,
-        estimate=lambda *arguments: (time_step(*arguments), [4]),
+        bytes=lambda model, tokens: 512 if model == "plain" else 20,
+        paces=measure_paces,
         clock=clock,
     )
-    rows = list(report.iter_times(results))
-    assert "| 2mbit | subspace | 64 | 16, 1f1b | 100, 100, 100 |" in rows[2]
-    assert rows[5].endswith("| 210, 220, 230 | 2.20 | 2.20 | 2.10, 2.20, 2.30 |")
-    assert "| 0.5 | 100 s | 2.20 (2.10 to 2.30) |" in report.format_summary(results)
-    tuned = Counter(trial.contender for trial in trained if trial.seed == 0)
-    assert tuned == dict.fromkeys(CONTENDERS, 6)
-    widths = dict(zip(RATES, (64, 16), strict=True))
-    expected = [(s, 3e-3, widths[x], (16,), x) for s in FRESH_SEEDS for x in RATES]
-    assert Counter(clocked) == Counter(2 * expected)
-    assert list(report.iter_times(Results(tmp_path / "journal"))) == rows
-    assert list(report.iter_predictions(results))[1].endswith("| 1.00 | 1.250 |")
+    steps, times, runs = tables = report.format_tables(results)
+    assert "| Diamond | 0.012 | 25.6 | 1.10" in steps
+    assert "| subspace network | 0.024 | 25.6 | 2.20 (2.10 to 2.30) |  |" in steps
+    assert "| last stage alone | 0.012 |  | over 3.00 |" in steps
+    assert "| 0.5 | Diamond, relayed | 8 | 4.00 s | 3.0 % | 2,640 s | 2.00 |" in times
+    assert "| 2, gpipe | 3.00 s |  | 3,960 s | 6.0 (5.7 to 6.3) |" in times
+    assert "| 660 steps, 660 s | 670 steps, 693 s | 1.05 |" in runs
+    tuned = Counter((*x[:2], length) for x, length in trained if x.seed == 0)
+    assert [(key[2], n) for key, n in tuned.items()] == 6 * [(trials.TUNING_STEPS, 3)]
+    assert {trial.seed for trial, _ in trained} == {0, *FRESH_SEEDS}
+    assert set(Counter(trained + paced).values()) == {1}
+    assert clocked == [
+        (0.012, 21, Schedule(2, "direct"), "2mbit", 21 - 600),
+        (0.024, 21, Schedule(2, "gpipe", is_compiled=True), "2mbit", 21 - 600),
+    ]
+    assert report.format_tables(Results(tmp_path / "journal")) == tables
+    assert report.MISSING in report.format_tables(Results(tmp_path / "empty"))[0]
+
+    # A seed that gives up counts with its last step, which makes the mean a bound.
+    key = "curve", *Trial("subspace", lr=0.024, seed=23), trials.MAX_STEPS, 23 - 600
+    Journal([tmp_path / "journal"], print).put(key, [(trials.MAX_STEPS, 0)])
+    steps, times, _ = report.format_tables(Results(tmp_path / "journal"))
+    assert "| over 2.43 (2.10 to 3.00) |" in steps
+    assert "| over 4,380 s | over 6.6 (5.7 to 8.2) |" in times
 
 
 @pytest.mark.slow
@@ -79,11 +98,13 @@ def test_a_subspace_stage_loses_nothing_at_its_boundary():
     torch = pytest.importorskip("torch", reason="needs torch")
     from benchmarks.thin_links.stage_contest import curves, torch_stages
 
-    recipe = curves.read_recipe(Trial("subspace", 16))
+    recipe = curves.read_recipe(Trial("subspace"))
     first, second, *_ = torch_stages.make_stages(recipe)
     streams = []
-    first.block.register_forward_hook(lambda _, inputs, y: streams.append(y))
-    second.block.register_forward_hook(lambda _, inputs, y: streams.append(inputs[0]))
+    first.blocks[0].register_forward_hook(lambda _, inputs, y: streams.append(y))
+    second.blocks[0].register_forward_hook(
+        lambda _, inputs, y: streams.append(inputs[0])
+    )
     tokens = recipe.read_batch(0)[0][:2]
     second(sent := first(tokens, tokens), tokens)
     assert sent.shape == (2, trials.CONTEXT, 16)
@@ -92,18 +113,22 @@ def test_a_subspace_stage_loses_nothing_at_its_boundary():
 
 @needs_network
 @pytest.mark.slow
-@pytest.mark.parametrize("order", trials.ORDERS)
-def test_the_hosts_train_what_one_process_does(order):
+@pytest.mark.parametrize("kind", ["gpipe", "1f1b", "direct"])
+def test_the_hosts_train_what_one_process_does(kind):
     pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.thin_links.stage_contest import curves, hosts, torch_stages
+    from benchmarks.thin_links.stage_contest import curves, hosts, timing
 
-    trial, schedule = Trial("plain", trials.WIDTH), Schedule(4, order, False)
-    with hosts.start_hosts(trial, schedule, "1gbit") as (_, snapshots):
+    trial = Trial("diamond" if kind == "direct" else "plain")
+    schedule = Schedule(trials.COUNTED_MICROBATCHES, kind)
+    with hosts.start_hosts(trial, schedule, "1gbit", period=3) as (_, snapshots):
         *_, snapshot = itertools.islice(snapshots, 4)
-    recipe = curves.read_recipe(trial)
-    *_, expected = itertools.islice(torch_stages.train_in_one_process(recipe), 3)
-    first = torch_stages.list_parameters(torch_stages.make_stages(recipe))
-    found = itertools.chain(*snapshot.averages)
+    # The first step has a learning rate of zero, so it leaves the initial weights.
+    first, _, expected = (
+        [np.asarray(x).copy() for x in jax.tree.leaves(average)]
+        for average in itertools.islice(
+            curves.iter_averages(trial, is_compiled=False), 3
+        )
+    )
+    found = jax.tree.leaves(timing.join_averages(trial, snapshot))
     for a, b, start in zip(found, expected, first, strict=True):
-        moved = np.linalg.norm((b - start).detach())
-        assert np.linalg.norm(a - b.numpy()) < 0.02 * moved
+        assert np.linalg.norm(a - b) < 0.02 * np.linalg.norm(b - start)

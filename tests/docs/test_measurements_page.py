@@ -47,7 +47,8 @@ def test_the_table_of_the_frontier_is_what_was_timed() -> None:
 
 def test_the_table_of_stages_is_what_was_timed() -> None:
     results = stage_results.Results(stage_results.JOURNAL)
-    assert stage_report.format_summary(results) in _read(PAGE)
+    for table in stage_report.format_tables(results):
+        assert table in _read(PAGE)
 
 
 def test_the_figures_of_the_planner_are_what_was_measured() -> None:

@@ -1,89 +1,87 @@
-"""Time to one held-out loss for a model in four stages, against the links' bandwidth.
+"""Steps and time to a held-out loss for a model in four stages, on thin links.
 
 Run `python -m benchmarks.thin_links.stage_contest COMMAND` with each of these in turn:
 
-    tune [CONTENDER ...]   # steps to the loss
-    estimate               # what `explain` says
-    paces [CONTENDER ...]  # step times; needs root
-    clock [CONTENDER ...]  # fresh seeds; needs root
+    count [plain subspace diamond lone]    # steps to the targets, in one process
+    paces [direct relayed subspace plain]  # step times on the links; needs root
+    clock [direct subspace]                # one whole run of each; needs root
     report
 
-Four blocks of width 256 learn the default text, on 4,096 tokens a step. `diamond` has
-bottlenecks and `rotated(bits = 4)`. Its rivals use `torch.distributed.pipelining` over
-gloo, and `torch_stages.py` describes them. The target, the constant rate of AdamW and
-the moving average that is judged are those of `benchmarks.thin_links.frontier`.
+Four blocks of width 128 learn the default text with Muon, on 1,024 tokens a step.
+Diamond has gated bottlenecks of 16 values and `rotated(bits = 4)`. Its rivals use
+`torch.distributed.pipelining` over gloo, and `torch_stages.py` describes them. The
+learning rate stays constant, and a moving average is judged without any codec.
 
-Each contender gets six trials on the tuning seed, without a network. For each rate, it
-then enters its fastest width and schedule. Diamond and the subspace network run by the
-clock, in turns, on three seeds that chose nothing. The plain pipeline would take hours,
-so its time is its steps on those seeds times its measured step. Two hosts share a core.
+Each model tries three learning rates for 200 steps on the tuning seed. It then trains
+through its codec on three seeds that chose nothing. The targets of a seed are the plain
+model's losses at steps 600 and 1,200. Diamond and the plain model also meet on one seed
+with AdamW, and on one with a BPE vocabulary, where they keep the rates tuned on bytes.
 
-Some of this favours Diamond. Its coordinator has a fifth host, whose link has no limit.
-PyTorch's schedules ask for a microbatch only once they have finished the one before, so
-the rivals wait a round trip for each. Some favours the rivals. Diamond's messages pay
-the delay twice, it sends the tokens, it is tuned without its codec, and its width and
-microbatches are chosen by `explain` and not by a clock.
+A time is the steps to the first target times a pace, which is the fastest of three
+schedules. Every host has the same limited link, and so has Diamond's coordinator. Two
+hosts share a core. A whole run by the clock checks that product for each of the two
+closest contenders, at the rate at which the processor matters most.
 
-The ratios depend on the processor. At 2 Mbit/s, Diamond's hosts keep the cores busy,
-whereas the rivals also wait for their links, so a faster processor gains Diamond more.
-
-The target is reached so early that the last stage does most of the learning. The
-narrowest boundary that was offered thus won for both, and a narrower one might do
-better still. A lower target would ask more of the boundaries.
+Some of this favours Diamond. Its boundaries were designed on this text, and their
+tables add parameters. PyTorch's schedules ask for a microbatch only once they have
+finished the one before, so the rivals wait a round trip for each. Some favours the
+rivals: Diamond sends the tokens, encrypts all messages and reports every step. After
+the first minute, and thus in a whole run only, it also saves and copies checkpoints.
 
 Results are kept in `benchmarks/results/stage_contest.jsonl`, and what is there is not
-measured again: delete its lines to measure anew. The commands that time need a quiet
-machine. On another processor, delete the estimates and paces too, since they choose the
-schedules. The plain pipeline's paces may stay, because its links set them.
+measured again: delete its lines to measure anew. Several commands may run at once, and
+`count` is cheapest on one core, as under `taskset -c 0`. The commands that time need a
+quiet machine. Set `JAX_COMPILATION_CACHE_DIR` to shorten the starts of Diamond's hosts.
 """
 
 import argparse
 import itertools
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.common.not_measured import NotMeasuredError
-from benchmarks.thin_links.frontier import footing
 from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS
-from benchmarks.thin_links.stage_contest import curves, estimates, hosts, report
+from benchmarks.thin_links.stage_contest import curves, report, timing
 from benchmarks.thin_links.stage_contest.results import JOURNAL, Results
-from benchmarks.thin_links.stage_contest.trials import CONTENDERS, RATES, tune
+from benchmarks.thin_links.stage_contest.trials import (
+    CLOCKED,
+    CONTENDERS,
+    COUNTED,
+    MODELS,
+    RATES,
+)
+from diamond.runtime.devices import keep_memory
 
-# What each command may measure; see `Results`.
-MEASURERS = {
-    "tune": {"curve": curves.train},
-    "estimate": {"estimate": estimates.estimate_step},
-    "paces": {"pace": hosts.measure_pace},
-    "clock": {"clock": hosts.clock_run, "curve": curves.train},
-    "report": {},
-}
+# The names that each command takes.
+NAMES = {"count": MODELS, "paces": tuple(CONTENDERS), "clock": CLOCKED, "report": ()}
 
 
 def main() -> None:
     """Measures or reports."""
     arguments = _parse_arguments()
-    results = Results(arguments.journal, **MEASURERS[arguments.what])
-    contenders, rates = arguments.contenders or CONTENDERS, arguments.rate
+    names = arguments.names or NAMES[arguments.what]
+    keep_memory()
     match arguments.what:
-        case "tune":
-            for contender in contenders:
-                print(*tune(contender, results.count_steps), sep="\n")
-        case "estimate":
-            footing.take(0)
-            for rate in rates:
-                print(rate, *results.find_entry("diamond", rate))
+        case "count":
+            _count(Results(arguments.journal, curve=curves.train), names)
         case "paces":
-            rivals = (x for x in contenders if x != "diamond")
-            for contender, rate in itertools.product(rivals, rates):
-                print(rate, *results.find_entry(contender, rate))
+            results = Results(arguments.journal, paces=timing.measure_paces)
+            for name, rate in itertools.product(names, RATES):
+                print(name, rate, results.choose_schedule(name, rate))
         case "clock":
-            for rate, seed in itertools.product(rates, FRESH_SEEDS):
-                # The cores drift, so the contenders take turns at going first.
-                for contender in contenders[:: -1 if seed % 2 else 1]:
-                    results.find_run(contender, rate, seed)
+            results = Results(arguments.journal, clock=timing.clock_run)
+            for name in names:
+                results.find_run(name, RATES[0], FRESH_SEEDS[0])
         case "report":
-            rows = report.iter_times(results), [""], report.iter_predictions(results)
-            print(*itertools.chain(*rows), sep="\n")
-            print(f"\n{report.format_summary(results)}")
+            results = Results(arguments.journal, bytes=curves.count_bytes)
+            print(*report.format_tables(results), sep="\n\n")
+
+
+def _count(results: Results, models: Sequence[str]) -> None:
+    for trial in COUNTED.values():
+        if trial.model in models:
+            for fresh in trial.list_fresh():
+                print(*results.tune(fresh), results.count_steps(fresh))
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -92,13 +90,14 @@ def _parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("what", choices=MEASURERS)
-    parser.add_argument(
-        "contenders", nargs="*", choices=[*CONTENDERS, []], metavar="CONTENDER"
-    )
-    parser.add_argument("--rate", choices=RATES, nargs="+", default=RATES)
+    parser.add_argument("what", choices=NAMES)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="by default, all")
     parser.add_argument("--journal", type=Path, default=JOURNAL)
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    known = NAMES[arguments.what]
+    if not set(arguments.names) <= set(known):
+        parser.error(f"`{arguments.what}` takes {', '.join(known) or 'no names'}")
+    return arguments
 
 
 if __name__ == "__main__":

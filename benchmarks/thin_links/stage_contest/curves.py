@@ -2,28 +2,46 @@
 
 import functools
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 import jax
 
 import diamond
-from benchmarks.thin_links.frontier.contenders import TARGET
 from benchmarks.thin_links.frontier.contest import Contest
-from benchmarks.thin_links.stage_contest import torch_stages
-from benchmarks.thin_links.stage_contest.trials import Trial
+from benchmarks.thin_links.stage_contest import diamond_stages, torch_stages
+from benchmarks.thin_links.stage_contest.trials import (
+    BATCH,
+    CONTEXT,
+    COUNTED_MICROBATCHES,
+    FIRST_TARGET,
+    Trial,
+)
+from benchmarks.thin_links.stage_contest.vocabulary import prepare_tokenizer
+from diamond.compiler.parallelism.stages.messages import encode_message
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.curves import Judge, Point, Spacing, Target, follow
+from diamond.runtime.comparison.curves import NO_TARGET, Point, Spacing, Target, follow
+from diamond.runtime.data import Batch
 from diamond.runtime.tasks.task import make_task
 
-SPACING = Spacing(first=60, usual=20, least=3, most=50, is_relative=False)
+# An evaluation costs six steps. A curve that seeks a target gets more of them near it,
+# and another only needs those at the steps that set the targets.
+SEEKING = Spacing(first=500, usual=100, least=25, most=150, is_relative=False)
+REGULAR = Spacing(*[FIRST_TARGET // 2] * 4, is_relative=False)
 
 
 def open_trial(trial: Trial) -> Contest:
     """Opens the trial's model and data, on one device."""
     scheme = load_text(trial.write_scheme())[0]
-    data = diamond.open_data(scheme)
+    root = prepare_tokenizer() if trial.tokens == "bpe" else "."
+    data = diamond.open_data(scheme, root)
     return Contest(scheme, scheme.model, data, make_task(scheme, data))
+
+
+def read_judged(contest: Contest) -> Batch:
+    """Returns the 256 held-out windows by which all models are judged."""
+    return {name: rows[::2] for name, rows in contest.data.held_out().items()}
 
 
 @functools.lru_cache(1)
@@ -35,31 +53,62 @@ def read_recipe(trial: Trial) -> torch_stages.Recipe:
         contest.model,
         contest.initial(),
         contest.stack_batches(),
-        contest.judged(),
+        read_judged(contest),
         contest.optimizer(),
     )
 
 
-def train(trial: Trial, num_steps: int) -> list[Point]:
+def train(trial: Trial, num_steps: int, target: float | None) -> list[Point]:
     """Returns the held-out losses until the target is reached, or the steps end."""
-    is_ours = trial.contender == "diamond"
-    judges = _iter_our_judges(trial) if is_ours else _iter_their_judges(trial)
-    points = follow(itertools.islice(judges, num_steps), Target(TARGET), SPACING)
+    judge = make_judge(trial)
+    judges = (partial(judge, average) for average in iter_averages(trial))
+    goal = (NO_TARGET, REGULAR) if target is None else (Target(target), SEEKING)
+    points = follow(itertools.islice(judges, num_steps), *goal)
     return [(step, round(loss, 4)) for step, loss in points]
 
 
-def _iter_our_judges(trial: Trial) -> Iterator[Judge]:
-    """Trains without the codec, which would need four stages and twice the time."""
+def iter_averages(trial: Trial, *, is_compiled: bool = True) -> Iterator[Any]:
+    """Trains through the trial's codec, and yields the average after each step."""
+    if trial.model != "diamond":
+        recipe = read_recipe(trial)
+        return torch_stages.train_in_one_process(recipe, is_compiled=is_compiled)
+    gradient, _ = _share_functions(trial.tokens)
+    return diamond_stages.train_in_one_process(open_trial(trial), gradient)
+
+
+def make_judge(trial: Trial) -> Callable[[Any], float]:
+    """Returns what computes the held-out loss of such an average, without a codec."""
+    if trial.model != "diamond":
+        return partial(torch_stages.judge, read_recipe(trial))
     contest = open_trial(trial)
-    program = diamond.compile(contest.scheme)
-    snapshot = contest.make_snapshot(program.plan)
-    state = program.init(jax.random.key(trial.seed))
-    for step in itertools.count():
-        state, _ = program.step(state, contest.data.batch_at(step))
-        yield snapshot(state)
+    windows = read_judged(contest)
+    # Small parts keep the activations in the processor's cache.
+    parts = [
+        {name: rows[start : start + BATCH] for name, rows in windows.items()}
+        for start in range(0, len(windows["x"]), BATCH)
+    ]
+    # It is compiled now, since later that would take a core from clocked hosts.
+    _, loss = _share_functions(trial.tokens)
+    loss = loss.lower(contest.task.abstract_params(), parts[0]).compile()
+    return lambda average: sum(float(loss(average, x)) for x in parts) / len(parts)
 
 
-def _iter_their_judges(trial: Trial) -> Iterator[Judge]:
-    recipe = read_recipe(trial)
-    for average in torch_stages.train_in_one_process(recipe):
-        yield partial(torch_stages.judge, recipe, average)
+@functools.cache
+def _share_functions(tokens: str) -> tuple[diamond_stages.Gradient, Any]:
+    """Returns Diamond's gradient and loss, so that each is compiled only once."""
+    contest = open_trial(Trial("diamond", tokens=tokens))
+    return diamond_stages.make_gradient(contest), jax.jit(contest.task.loss)
+
+
+def count_bytes(model: str, tokens: str) -> float:
+    """Returns the bytes in which a token crosses a boundary, forward and back."""
+    narrow = Trial(model, tokens=tokens).shape.narrow
+    if model != "diamond":
+        return sum(codec.count_bytes(narrow) for codec in torch_stages.CODECS[model])
+    num_tokens = BATCH * CONTEXT // COUNTED_MICROBATCHES
+    values = jax.ShapeDtypeStruct((num_tokens, narrow), "float32")
+    encoders = (
+        partial(encode_message, diamond_stages.CODEC, is_gradient=is_gradient)
+        for is_gradient in (False, True)
+    )
+    return sum(jax.eval_shape(encode, values).size for encode in encoders) / num_tokens

@@ -23,12 +23,14 @@ class _WatchedStepper(StageStepper):
     def train(self, *arguments: Any) -> None:
         stage, step = self._mailbox.host, int(self.state.step)
         if step == 0:
-            write_snapshot(stage, 0, None)
+            write_snapshot(stage, 0, self._read_average)
         super().train(*arguments)
+        write_snapshot(stage, step + 1, self._read_average)
+
+    def _read_average(self) -> dict[str, np.ndarray]:
         tensors = self._program.island.context.plan.tensors
         pairs = zip(tensors, jax.tree.leaves(self.state.average), strict=True)
-        average = {x.path: np.asarray(leaf).reshape(x.shape) for x, leaf in pairs}
-        write_snapshot(stage, step + 1, average)
+        return {x.path: np.asarray(leaf).reshape(x.shape) for x, leaf in pairs}
 
 
 if __name__ == "__main__":

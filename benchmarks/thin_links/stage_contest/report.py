@@ -1,90 +1,120 @@
-"""Writes the contest's results as tables."""
+"""Writes the contest's results as the manual's tables."""
 
-import contextlib
+import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from benchmarks.common.not_measured import NotMeasuredError
 from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS
 from benchmarks.thin_links.frontier.paces import count_bits
 from benchmarks.thin_links.stage_contest.results import Results
-from benchmarks.thin_links.stage_contest.trials import CONTENDERS, RATES, Run, Trial
+from benchmarks.thin_links.stage_contest.trials import (
+    CLOCKED,
+    CONTENDERS,
+    COUNTED,
+    FIRST_TARGET,
+    MAX_STEPS,
+    RATES,
+    SECOND_TARGET,
+    Trial,
+)
+
+MISSING = "not measured"
+# A row is its label, and a function that yields its other cells.
+Row = tuple[str, Callable[[], Iterator[str]]]
 
 
-def format_summary(results: Results) -> str:
-    """Returns the manual's table: Diamond's mean time, and each rival's over that."""
-    rows = [
-        "| Mbit/s | Diamond | subspace network | plain pipeline |",
-        "|---" * 4 + "|",
-    ]
-    for rate in RATES:
-        ours, *rivals = (_list_runs(results, x, rate) for x in CONTENDERS)
-        seconds = statistics.fmean(x.seconds for x in ours)
-        cells = [f"{count_bits(rate) / 1e6:g}", f"{seconds:.0f} s"]
-        for runs in rivals:
-            lead = statistics.fmean(x.seconds for x in runs) / seconds
-            ratios = [b.seconds / a.seconds for a, b in zip(ours, runs, strict=True)]
-            form = ".1f" if lead > 5 else ".2f"
-            cells.append(
-                f"{lead:{form}} ({min(ratios):{form}} to {max(ratios):{form}})"
-            )
-        rows.append(f"| {' | '.join(cells)} |")
-    return "\n".join(rows)
-
-
-def iter_times(results: Results) -> Iterator[str]:
-    """Yields a row for each contender and rate. A ratio is that of the mean times."""
-    yield (
-        "| rate | contender | values of a token | microbatches | steps | seconds | "
-        "a step | times Diamond's | by seed |\n" + "|---" * 9 + "|"
+def format_tables(results: Results) -> list[str]:
+    """Returns the tables of steps, of times, and of the whole runs by the clock."""
+    steps = _format_table(
+        "model | learning rate | times fewer bytes than bf16 | "
+        f"to the loss of step {FIRST_TARGET} | of step {SECOND_TARGET:,}",
+        [(title, partial(_iter_steps, results, x)) for title, x in COUNTED.items()],
     )
-    for rate in RATES:
-        for contender in CONTENDERS:
-            try:
-                trial, schedule = results.find_entry(contender, rate)
-                ours, runs = (
-                    _list_runs(results, x, rate) for x in ("diamond", contender)
-                )
-            except NotMeasuredError:
-                yield f"| {rate} | {contender} | not measured yet |"
-                continue
-            seconds = sum(x.seconds for x in runs)
-            ratios = (b.seconds / a.seconds for a, b in zip(ours, runs, strict=True))
-            cells = (
-                f"{rate} | {contender} | {trial.narrow}",
-                f"{schedule.num_microbatches}, {schedule.order}",
-                ", ".join(f"{x.steps:.0f}" for x in runs),
-                ", ".join(f"{x.seconds:,.0f}" for x in runs),
-                f"{_average_step(runs):.2f}",
-                f"{seconds / sum(x.seconds for x in ours):.2f}",
-                ", ".join(f"{x:.2f}" for x in ratios),
-            )
-            yield f"| {' | '.join(cells)} |"
-
-
-def iter_predictions(results: Results) -> Iterator[str]:
-    """Yields how far `explain` is from Diamond's runs by the clock."""
-    yield (
-        "| rate | estimated step | measured | estimate over measurement | the links' "
-        "counters over the estimated uploads |\n" + "|---" * 5 + "|"
+    times = _format_table(
+        "Mbit/s | contender | microbatches | a step | coordinator's share of bytes | "
+        "time | over Diamond's, direct",
+        [_make_row(_iter_times, results, x, y) for y in RATES for x in CONTENDERS],
     )
-    for rate in RATES:
-        with contextlib.suppress(NotMeasuredError):
-            trial, schedule = results.find_entry("diamond", rate)
-            first = Trial("diamond", trial.narrow)
-            seconds, uploads = results.recall("estimate", first, schedule, rate)
-            runs = _list_runs(results, "diamond", rate)
-            counted = zip(*(run.uploads for run in runs), strict=True)
-            pairs = zip(map(statistics.fmean, counted), uploads, strict=True)
-            ratios = ", ".join(f"{a / b:.3f}" for a, b in pairs)
-            step = _average_step(runs)
-            cells = (f"{x:.2f}" for x in (seconds, step, seconds / step))
-            yield f"| {' | '.join((rate, *cells, ratios))} |"
+    runs = _format_table(
+        "Mbit/s | contender | steps times pace | whole run | ratio of the times",
+        [_make_row(_iter_runs, results, name, RATES[0]) for name in CLOCKED],
+    )
+    return [steps, times, runs]
 
 
-def _list_runs(results: Results, contender: str, rate: str) -> list[Run]:
-    return [results.find_run(contender, rate, seed) for seed in FRESH_SEEDS]
+def _iter_steps(results: Results, trial: Trial) -> Iterator[str]:
+    yield f"{results.tune(trial).lr:g}"
+    if trial.model == "lone":
+        yield ""
+    else:
+        plain, own = (
+            results.recall("bytes", model, trial.tokens)
+            for model in ("plain", trial.model)
+        )
+        yield f"{plain / own:.1f}"
+    for target in FIRST_TARGET, SECOND_TARGET:
+        if target > trial.last_target:
+            yield ""
+            continue
+        steps = [results.count_steps(x, target) for x in trial.list_fresh()]
+        prefix, steps = _bound(steps, MAX_STEPS)
+        yield prefix + _format_ratio(steps, [target] * len(steps))
 
 
-def _average_step(runs: list[Run]) -> float:
-    return sum(x.seconds for x in runs) / sum(x.steps for x in runs)
+def _iter_times(results: Results, name: str, rate: str) -> Iterator[str]:
+    schedule = results.choose_schedule(name, rate)
+    pace = results.find_pace(name, schedule, rate)
+    is_ours = CONTENDERS[name].model == "diamond"
+    yield f"{schedule.num_microbatches}" + ("" if is_ours else f", {schedule.kind}")
+    yield f"{pace.seconds:.2f} s"
+    yield f"{100 * pace.coordinator_bytes / pace.total_bytes:.1f} %" if is_ours else ""
+    own = [results.predict_run(name, rate, x).seconds for x in FRESH_SEEDS]
+    prefix, own = _bound(own, MAX_STEPS * pace.seconds)
+    yield f"{prefix}{statistics.fmean(own):,.0f} s"
+    direct = [results.predict_run("direct", rate, x).seconds for x in FRESH_SEEDS]
+    yield prefix + _format_ratio(own, direct)
+
+
+def _iter_runs(results: Results, name: str, rate: str) -> Iterator[str]:
+    predicted = results.predict_run(name, rate, FRESH_SEEDS[0])
+    clocked = results.find_run(name, rate, FRESH_SEEDS[0])
+    for run in predicted, clocked:
+        yield f"{run.steps:,.0f} steps, {run.seconds:,.0f} s"
+    yield f"{clocked.seconds / predicted.seconds:.2f}"
+
+
+def _bound(values: Sequence[float], limit: float) -> tuple[str, list[float]]:
+    """Counts a run that gave up as `limit`, and returns a prefix that says so."""
+    return "over " * (math.inf in values), [min(value, limit) for value in values]
+
+
+def _format_ratio(values: Sequence[float], bases: Sequence[float]) -> str:
+    """Returns the ratio of the means, and its range if the seeds differ."""
+    ratios = [value / base for value, base in zip(values, bases, strict=True)]
+    mean = sum(values) / sum(bases)
+    form = ".1f" if mean > 5 else ".2f"
+    if min(ratios) == max(ratios):
+        return f"{mean:{form}}"
+    return f"{mean:{form}} ({min(ratios):{form}} to {max(ratios):{form}})"
+
+
+def _make_row(
+    iter_cells: Callable[..., Iterator[str]], results: Results, name: str, rate: str
+) -> Row:
+    label = f"{count_bits(rate) / 1e6:g} | {CONTENDERS[name].title}"
+    return label, partial(iter_cells, results, name, rate)
+
+
+def _format_table(header: str, rows: Sequence[Row]) -> str:
+    """Returns a table, each of whose rows ends where the journal lacks a result."""
+    lines = [f"| {header} |", "|---" * (header.count("|") + 1) + "|"]
+    for label, iter_cells in rows:
+        cells = [label]
+        try:
+            cells.extend(iter_cells())
+        except NotMeasuredError:
+            cells.append(MISSING)
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)

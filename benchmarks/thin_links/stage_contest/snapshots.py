@@ -1,4 +1,4 @@
-"""Passes the time and the moving average of each step from the hosts to the referee.
+"""Passes the time of each step, and some moving averages, from hosts to the referee.
 
 An evaluation across the links would hold up a run. So each host only leaves a file for
 each step, and the process that has started the hosts judges some of them. The hosts are
@@ -15,18 +15,24 @@ from typing import Any, NamedTuple
 from benchmarks.thin_links.stage_contest.trials import NUM_STAGES
 
 FOLDER_VARIABLE = "CONTEST_SNAPSHOTS"
+PERIOD_VARIABLE = "CONTEST_PERIOD"
 PAUSE = 0.05
 
 
 class Snapshot(NamedTuple):
-    """When the last stage had taken a step, and each stage's average after it."""
+    """When the last stage had taken a step, and each stage's average or None."""
 
     clock: float
     averages: list[Any]
 
 
-def write_snapshot(stage: int, step: int, average: Any) -> None:
-    """Leaves a stage's average after a number of steps. Step 0 marks the start."""
+def write_snapshot(stage: int, step: int, read_average: Callable[[], Any]) -> None:
+    """Leaves the time after a number of steps, and once in a period the average.
+
+    Step 0 marks the start.
+    """
+    is_due = step > 0 and step % int(os.environ[PERIOD_VARIABLE]) == 0
+    average = read_average() if is_due else None
     path = Path(os.environ[FOLDER_VARIABLE]) / f"{step}-{stage}"
     partial = path.with_suffix(".partial")
     partial.write_bytes(pickle.dumps((time.monotonic(), average)))

@@ -39,7 +39,7 @@ from benchmarks.thin_links.stage_contest.trials import (
 )
 
 SCHEDULES = {"gpipe": pipelining.ScheduleGPipe, "1f1b": pipelining.Schedule1F1B}
-# An uncompressed step takes over a minute on a thin link.
+# A host may wait for minutes while the others compile.
 TIMEOUT = timedelta(hours=1)
 
 
@@ -111,13 +111,13 @@ def open_pipeline(recipe: Recipe, schedule: Schedule, stage: Stage, rank: int) -
     """Returns PyTorch's schedule for one stage."""
     shape = BATCH // schedule.num_microbatches, CONTEXT
     tokens = torch.zeros(shape, dtype=torch.long)
-    values = torch.zeros(*shape, recipe.trial.narrow, requires_grad=True)
+    values = torch.zeros(*shape, recipe.trial.shape.narrow, requires_grad=True)
     inputs = tokens if stage.is_first else values
     outputs = stage(inputs, tokens)
     if schedule.is_compiled:
         stage.compile(dynamic=False)
     coded = CodedStage(
-        CODECS[recipe.trial.contender],
+        CODECS[recipe.trial.model],
         stage,
         rank,
         NUM_STAGES,
@@ -125,7 +125,7 @@ def open_pipeline(recipe: Recipe, schedule: Schedule, stage: Stage, rank: int) -
         input_args=inputs,
         output_args=outputs,
     )
-    return SCHEDULES[schedule.order](coded, schedule.num_microbatches, compute_loss)
+    return SCHEDULES[schedule.kind](coded, schedule.num_microbatches, compute_loss)
 
 
 def main() -> None:
@@ -150,16 +150,19 @@ def main() -> None:
             tokens=tokens,
         )
 
+    def read_average() -> list[Any]:
+        return [x.numpy() for x in updater.average]
+
     # A step that does not count compiles the stages, and lets TCP find the rate.
     compute_gradients(0)
     stage.zero_grad()
     gc.freeze()  # Or a collection would walk the compiler's many objects.
     dist.barrier()
-    write_snapshot(rank, 0, None)
+    write_snapshot(rank, 0, read_average)
     for step in itertools.count():
         compute_gradients(step)
         updater.update(step)
-        write_snapshot(rank, step + 1, [x.numpy() for x in updater.average])
+        write_snapshot(rank, step + 1, read_average)
 
 
 if __name__ == "__main__":

@@ -9,8 +9,8 @@ the span of a fixed matrix U of k orthonormal columns, so that for a token t
 where the table F is fixed as well. A stage sends the k coordinates z, from which the
 next one rebuilds x exactly. The paper keeps full matrices in that span by a changed
 AdamW. Here their coordinates are the parameters, as in the authors' later baseline. The
-paper also turns U every 500 steps, which no run here reaches. The coordinates cross in
-8 bits, and their gradients in 4 bits with stochastic rounding.
+paper also turns U every 500 steps, whereas here it stays fixed. The coordinates cross
+in 8 bits, and their gradients in 4 bits with stochastic rounding.
 
 Each host reads the tokens from its own copy of the data, so neither rival sends them.
 """
@@ -26,8 +26,9 @@ from torch.nn import functional as F
 
 from benchmarks.thin_links.frontier.contenders import AVERAGE_DECAY
 from benchmarks.thin_links.frontier.torch_model import Model, loaded
-from benchmarks.thin_links.frontier.torch_recipe import AdamW, Batch
-from benchmarks.thin_links.stage_contest.trials import NUM_STAGES, WIDTH, Trial
+from benchmarks.thin_links.frontier.torch_optimizers import build_optimizer
+from benchmarks.thin_links.frontier.torch_recipe import Batch, Optimizer
+from benchmarks.thin_links.stage_contest.trials import BATCH, Trial
 from diamond.dsl.vocabulary.models import Transformer
 
 # The standard deviation of the fixed table F is that of the plain embedding. Smaller
@@ -35,9 +36,6 @@ from diamond.dsl.vocabulary.models import Transformer
 FIXED_SCALE = 1.0
 # A token's scale is a power of 2^(1/4), whose exponent plus this offset is one byte.
 SCALE_OFFSET = 192
-# A process that holds all stages trains on parts of so many sequences, which keeps the
-# activations in the processor's cache.
-PART = 16
 
 
 class Recipe(NamedTuple):
@@ -48,7 +46,7 @@ class Recipe(NamedTuple):
     weights: Mapping[str, Any]
     batches: Batch
     judged: Batch
-    optimizer: AdamW
+    optimizer: Optimizer
 
     def read_batch(self, step: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns a step's tokens and targets."""
@@ -108,20 +106,22 @@ class _Writer(nn.Module):
 
 
 class Stage(nn.Module):
-    """One block of a model, with the embedding before it or the head after it.
+    """Some blocks of a model, with the embedding before them or the head after them.
 
     Args:
         model: The whole model, whose layers this stage takes over.
-        index: Which stage it is.
+        places: The indices of its blocks.
         subspace: The matrices U and F, or None for the plain pipeline.
     """
 
     def __init__(
-        self, model: Model, index: int, subspace: tuple[torch.Tensor, ...] | None
+        self, model: Model, places: range, subspace: tuple[torch.Tensor, ...] | None
     ) -> None:
         super().__init__()
-        self.is_first, self.is_last = index == 0, index == NUM_STAGES - 1
-        self.block, self.angles = model.blocks[index], (model.cos, model.sin)
+        self.is_first, self.is_last = 0 in places, len(model.blocks) - 1 in places
+        # `Muon` finds its matrices under this name.
+        self.blocks = nn.ModuleList(model.blocks[place] for place in places)
+        self.angles = model.cos, model.sin
         self.basis, self.fixed = subspace or (None, None)
         if self.is_first:
             table = model.embed.weight.detach()
@@ -129,30 +129,35 @@ class Stage(nn.Module):
         if self.is_last:
             self.head = nn.Sequential(model.norm, model.head)
         elif subspace:
-            self.block.attention.out = _Writer(self.block.attention.out, self.basis)
-            self.block.down = _Writer(self.block.down, self.basis)
+            for block in self.blocks:
+                block.attention.out = _Writer(block.attention.out, self.basis)
+                block.down = _Writer(block.down, self.basis)
 
     def forward(self, x: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
         """Returns what the next stage gets, or the logits. The first `x` is tokens."""
         if self.is_first:
             x = F.embedding(x, self.table)
-        if self.basis is None:
-            x = self.block(x, *self.angles)
-            return self.head(x) if self.is_last else x
-        fixed = F.embedding(tokens, self.fixed)
-        x = self.block(fixed + F.linear(x, self.basis), *self.angles)
-        return self.head(x) if self.is_last else (x - fixed) @ self.basis
+        if self.basis is not None:
+            fixed = F.embedding(tokens, self.fixed)
+            x = fixed + F.linear(x, self.basis)
+        for block in self.blocks:
+            x = block(x, *self.angles)
+        if self.is_last:
+            return self.head(x)
+        return x if self.basis is None else (x - fixed) @ self.basis
 
 
 def make_stages(recipe: Recipe) -> list[Stage]:
     """Returns all stages with their first weights, which are alike on every host."""
     model, subspace = loaded(recipe.model, recipe.weights), None
-    if recipe.trial.contender == "subspace":
+    width, narrow, num_blocks = recipe.trial.shape
+    if recipe.trial.model == "subspace":
         draw = np.random.default_rng(recipe.trial.seed).standard_normal
-        basis, _ = np.linalg.qr(draw((WIDTH, recipe.trial.narrow)))
+        basis, _ = np.linalg.qr(draw((width, narrow)))
         fixed = FIXED_SCALE * draw(tuple(model.embed.weight.shape))
         subspace = tuple(torch.tensor(x, dtype=torch.float32) for x in (basis, fixed))
-    return [Stage(model, index, subspace) for index in range(NUM_STAGES)]
+    starts = range(0, len(model.blocks), num_blocks)
+    return [Stage(model, range(x, x + num_blocks), subspace) for x in starts]
 
 
 def compute_loss(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -163,22 +168,17 @@ def compute_loss(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 class Updater:
     """Applies the gradients of some stages, and keeps their moving `average`."""
 
-    def __init__(self, stages: Sequence[Stage], settings: AdamW) -> None:
+    def __init__(self, stages: Sequence[Stage], settings: Optimizer) -> None:
         self._params, self._rates = list_parameters(stages), settings.rates
-        self._optimizer = torch.optim.AdamW(
-            self._params,
-            betas=(settings.b1, settings.b2),
-            eps=settings.eps,
-            weight_decay=settings.weight_decay,
-            fused=True,
-        )
+        self._optimizers = [build_optimizer(stage, settings) for stage in stages]
         self.average = [x.detach().clone() for x in self._params]
 
     def update(self, step: int) -> None:
         """Ends the step of this number, which counts from 0."""
-        self._optimizer.param_groups[0]["lr"] = self._rates[step]
-        self._optimizer.step()
-        self._optimizer.zero_grad()
+        for optimizer in self._optimizers:
+            optimizer.param_groups[0]["lr"] = self._rates[step]
+            optimizer.step()
+            optimizer.zero_grad()
         decay = min(AVERAGE_DECAY, (2 + step) / (11 + step))  # As in Diamond's `ema`.
         torch._foreach_lerp_(self.average, [x.data for x in self._params], 1 - decay)
 
@@ -194,7 +194,7 @@ def judge(recipe: Recipe, average: Sequence[Any]) -> float:
     stages = make_stages(recipe)
     for parameter, value in zip(list_parameters(stages), average, strict=True):
         parameter.copy_(torch.as_tensor(value))
-    x, y = (torch.tensor(recipe.judged[name]).long().split(PART) for name in "xy")
+    x, y = (torch.tensor(recipe.judged[name]).long().split(BATCH) for name in "xy")
     losses = []
     for tokens, targets in zip(x, y, strict=True):
         values = tokens
@@ -208,8 +208,8 @@ class _Crossing(torch.autograd.Function):
     """Rounds activations and their gradients as a link between two hosts would."""
 
     @staticmethod
-    def forward(context: Any, x: torch.Tensor, contender: str) -> torch.Tensor:
-        codec, context.codec = CODECS[contender]
+    def forward(context: Any, x: torch.Tensor, model: str) -> torch.Tensor:
+        codec, context.codec = CODECS[model]
         return codec.unpack(codec.pack(x))
 
     @staticmethod
@@ -217,19 +217,24 @@ class _Crossing(torch.autograd.Function):
         return context.codec.unpack(context.codec.pack(gradient)), None
 
 
-def train_in_one_process(recipe: Recipe) -> Iterator[list[torch.Tensor]]:
+def train_in_one_process(
+    recipe: Recipe, *, is_compiled: bool
+) -> Iterator[list[torch.Tensor]]:
     """Trains all stages without a network, and yields the average after each step."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # As XLA does.
     torch.manual_seed(recipe.trial.seed)
     first, *others = stages = make_stages(recipe)
+    if is_compiled:
+        # Blocks of one shape share their compiled code, also between trials.
+        for block in (block for stage in stages for block in stage.blocks):
+            block.compile(dynamic=False)
     updater = Updater(stages, recipe.optimizer)
     for step in itertools.count():
-        x, y = (each.split(PART) for each in recipe.read_batch(step))
-        for tokens, targets in zip(x, y, strict=True):
-            values = first(tokens, tokens)
-            for stage in others:
-                values = stage(_Crossing.apply(values, recipe.trial.contender), tokens)
-            (compute_loss(values, targets) / len(x)).backward()
+        tokens, targets = recipe.read_batch(step)
+        values = first(tokens, tokens)
+        for stage in others:
+            values = stage(_Crossing.apply(values, recipe.trial.model), tokens)
+        compute_loss(values, targets).backward()
         updater.update(step)
         yield updater.average

@@ -1,146 +1,211 @@
-"""Who takes part in the contest, what each of them trains, and how it is tuned."""
+"""Who takes part in the contest, what each of them trains, and what each may choose."""
 
-import math
-from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from benchmarks.thin_links.frontier.contenders import (
     AVERAGE_DECAY,
+    FRESH_SEEDS,
     OPTIMIZERS,
     WARMUP_STEPS,
 )
 
-CONTENDERS = ("diamond", "subspace", "plain")
+# `lone` is the last stage alone, which a boundary that carried nothing would leave.
+MODELS = ("plain", "subspace", "diamond", "lone")
 # The links' rates, as `tc` writes them, and the delay between any two hosts.
-RATES, DELAY_MS = ("2mbit", "500kbit"), 30
-NUM_STAGES, WIDTH, BATCH, CONTEXT = 4, 256, 64, 64
-# PyTorch's other schedules need several stages on each host, and so more boundaries.
-ORDERS = ("gpipe", "1f1b")
-# Another schedule must shorten a step by this share, since timings vary by as much.
-MIN_GAIN = 0.02
+RATES = ("2mbit", "500kbit")
+DELAY_MS = 30
+NUM_STAGES = 4
+BATCH, CONTEXT = 16, 64
+HEAD_DIM = 32
+# Each model tries these rates on the seed 0, and keeps the one with the lowest loss.
+LEARNING_RATES = {"muon": (0.006, 0.012, 0.024), "adamw": (0.0015, 0.003, 0.006)}
+TUNING_STEPS = 200
+MOMENTUM = 0.8
+# The targets of a seed are the plain model's losses after so many steps.
+FIRST_TARGET, SECOND_TARGET = 600, 1200
 # A run gives up after so many steps.
-MAX_STEPS = 500
-# The values of a token that cross a boundary. Tuning begins with the first.
-NARROW_WIDTHS = (32, 16, 64)
+MAX_STEPS = 1800
+# Diamond's codec scales each message on its own, so its steps depend on this number.
+COUNTED_MICROBATCHES = 4
+BITS = 4
+TOKENIZER = "tokenizer.json"
 TEXT = """
 scheme contest
 model transformer {{
-  layers = {layers}; width = {width}; heads = 4; context = {context}; mlp = gelu
+  layers = {layers}; width = {width}; heads = {heads}; context = {context}; mlp = gelu
   {boundary}
 }}
-data text {{ batch = {batch} }}
+data text {{
+  batch = {batch}
+  {source}
+}}
 train {{
   optimizer = {optimizer}
   average = ema(decay = {decay})
   steps = {steps}; checkpoint = {steps}; evaluate = {steps}; seed = {seed}
 }}
 """
+BOUNDARY = "boundary = bottleneck(width = {narrow}, every = {every}, gated = true)"
 STAGES = """
 mesh {{ site = {stages} }}
 parallelism {{
-  pipeline(microbatches = {microbatches}, compression = rotated(bits = 4)) over site
+  pipeline(microbatches = {count}, compression = rotated(bits = {bits})) over site
 }}
 """
 
 
-class Trial(NamedTuple):
-    """One training. `narrow` counts the values of a token that cross a boundary."""
+class Shape(NamedTuple):
+    """A model's width, the values of a token that cross, and the blocks of a stage."""
 
-    contender: str
+    width: int
     narrow: int
-    lr: float = 1.5e-3
-    momentum: float = 0.8
+    num_blocks: int
+
+
+# By what a token is. The head of a real vocabulary is costly, so its model is narrower.
+SHAPES = {"bytes": Shape(128, 16, 1), "bpe": Shape(64, 8, 2)}
+
+
+class Trial(NamedTuple):
+    """One training of one of `MODELS`. `tokens` is a key of `SHAPES`."""
+
+    model: str
+    optimizer: str = "muon"
+    tokens: str = "bytes"
+    lr: float = 0.012
     seed: int = 0
+
+    @property
+    def shape(self) -> Shape:
+        """The model's sizes. Without a narrow boundary, the whole width crosses."""
+        shape = SHAPES[self.tokens]
+        is_narrow = self.model in ("diamond", "subspace")
+        return shape if is_narrow else shape._replace(narrow=shape.width)
+
+    @property
+    def num_stages(self) -> int:
+        """The number of stages that the model has."""
+        return 1 if self.model == "lone" else NUM_STAGES
+
+    @property
+    def is_main(self) -> bool:
+        """Whether it belongs to the contest itself, and not to a variation of it."""
+        return (self.optimizer, self.tokens) == ("muon", "bytes")
+
+    @property
+    def last_target(self) -> int:
+        """The plain model's step whose loss is the lowest that this trial seeks."""
+        goes_on = self.is_main and self.model in ("plain", "diamond")
+        return SECOND_TARGET if goes_on else FIRST_TARGET
+
+    def list_fresh(self) -> list["Trial"]:
+        """Returns the trial on each seed that is reported. A variation has only one."""
+        seeds = FRESH_SEEDS if self.is_main else FRESH_SEEDS[:1]
+        return [self._replace(seed=seed) for seed in seeds]
 
     def write_scheme(self, num_microbatches: int | None = None) -> str:
         """Returns the text of the scheme, with stages if it is given microbatches.
 
         PyTorch's side reads its first weights, batches and rates from it.
         """
+        width, narrow, num_blocks = self.shape
         rate = (
             f"warmup_linear(peak = {self.lr}, warmup = {WARMUP_STEPS}, end = {self.lr})"
         )
-        boundary = f"boundary = bottleneck(width = {self.narrow})"
+        boundary = BOUNDARY.format(narrow=narrow, every=num_blocks)
         text = TEXT.format(
-            layers=NUM_STAGES,
-            width=WIDTH,
+            layers=self.num_stages * num_blocks,
+            width=width,
+            heads=width // HEAD_DIM,
             context=CONTEXT,
-            boundary=boundary if self.contender == "diamond" else "",
+            boundary=boundary if self.model == "diamond" else "",
             batch=BATCH,
-            optimizer=OPTIMIZERS["adamw"].format(rate, self.momentum),
+            source=f'tokenizer = "{TOKENIZER}"' if self.tokens == "bpe" else "",
+            optimizer=OPTIMIZERS[self.optimizer].format(rate, MOMENTUM),
             decay=AVERAGE_DECAY,
             steps=MAX_STEPS,
             seed=self.seed,
         )
         if num_microbatches is None:
             return text
-        return text + STAGES.format(stages=NUM_STAGES, microbatches=num_microbatches)
+        return text + STAGES.format(
+            stages=NUM_STAGES, count=num_microbatches, bits=BITS
+        )
+
+
+# Each is compared with the plain model that has its optimizer and its tokens.
+COUNTED = {
+    "plain": Trial("plain"),
+    "Diamond": Trial("diamond"),
+    "subspace network": Trial("subspace"),
+    "last stage alone": Trial("lone"),
+    "Diamond, with AdamW": Trial("diamond", optimizer="adamw"),
+    "Diamond, with BPE": Trial("diamond", tokens="bpe"),
+}
 
 
 class Schedule(NamedTuple):
-    """How a batch passes through the stages. Diamond has only the first choice."""
+    """How a batch passes through the stages.
+
+    Attributes:
+        num_microbatches: The parts of a batch.
+        kind: A rival's order of passes, or the routes of Diamond's messages.
+        is_compiled: Whether a rival uses `torch.compile`.
+    """
 
     num_microbatches: int
-    order: str = "own"
-    is_compiled: bool = True
+    kind: str
+    is_compiled: bool = False
+
+
+class Contender(NamedTuple):
+    """One of `MODELS` on hosts, with the schedules among which each rate chooses."""
+
+    title: str
+    model: str
+    schedules: tuple[Schedule, ...]
+
+
+# PyTorch waits a round trip for each microbatch, so only wide messages gain from many.
+# Its 1F1B needs at least four, and its other orders need several stages on each host.
+CONTENDERS = {
+    "direct": Contender(
+        "Diamond, direct", "diamond", tuple(Schedule(x, "direct") for x in (2, 4, 8))
+    ),
+    "relayed": Contender(
+        "Diamond, relayed", "diamond", tuple(Schedule(x, "relayed") for x in (2, 4, 8))
+    ),
+    "subspace": Contender(
+        "subspace network",
+        "subspace",
+        (Schedule(2, "gpipe"), Schedule(4, "gpipe"), Schedule(4, "1f1b")),
+    ),
+    "plain": Contender(
+        "plain pipeline",
+        "plain",
+        (Schedule(8, "gpipe"), Schedule(16, "gpipe"), Schedule(4, "1f1b")),
+    ),
+}
+# These also make one whole run by the clock, at the first rate.
+CLOCKED = ("direct", "subspace")
+
+
+class Pace(NamedTuple):
+    """A mean step on the links, whose counters include headers and acknowledgements.
+
+    Attributes:
+        seconds: Its time.
+        total_bytes: What all hosts have sent, with any coordinator.
+        coordinator_bytes: The part of that which came from or went to the coordinator.
+    """
+
+    seconds: float
+    total_bytes: int
+    coordinator_bytes: int
 
 
 class Run(NamedTuple):
-    """A training by the clock, from its first step until it has reached the target.
-
-    Attributes:
-        steps: The steps, interpolated between two evaluations.
-        seconds: The time that they took.
-        uploads: The bytes that each host's link counted in a step, on average.
-    """
+    """A training from its first step to the target, between two evaluations."""
 
     steps: float
     seconds: float
-    uploads: list[float]
-
-
-# Returns the steps that a trial needs, or infinity if they exceed the second argument.
-CountSteps = Callable[[Trial, float], float]
-
-
-def tune(contender: str, count_steps: CountSteps) -> Iterator[tuple[Trial, float]]:
-    """Runs six trials, and yields the best one at each width with its steps.
-
-    Four trials choose the rate and the momentum. The other two try the other widths,
-    among which the links then decide. The plain pipeline has no width to choose, and
-    tries two further rates.
-    """
-    is_plain = contender == "plain"
-    first = best = Trial(contender, WIDTH if is_plain else NARROW_WIDTHS[0])
-    steps = count_steps(best, math.inf)
-
-    def attempt(factor: float, momentum: float | None = None) -> None:
-        nonlocal best, steps
-        lr = round(best.lr * factor, 8)
-        trial = best._replace(lr=lr, momentum=momentum or best.momentum)
-        if (needed := count_steps(trial, steps)) < steps:
-            best, steps = trial, needed
-
-    attempt(2)
-    attempt(0.7 if best == first else 2)
-    attempt(1, momentum=0.6)
-    for factor in (1.4, 0.85) if is_plain else ():
-        attempt(factor)
-    yield best, steps
-    for narrow in () if is_plain else NARROW_WIDTHS[1:]:
-        trial = best._replace(narrow=narrow)
-        yield trial, count_steps(trial, math.inf)
-
-
-def choose_schedule(
-    first: Schedule, time_step: Callable[[Schedule], float]
-) -> Schedule:
-    """Doubles or halves the microbatches for as long as that shortens a step."""
-    best = first
-    for factor in (2, 0.5):
-        while NUM_STAGES <= (count := int(best.num_microbatches * factor)) <= BATCH:
-            other = best._replace(num_microbatches=count)
-            if time_step(other) > (1 - MIN_GAIN) * time_step(best):
-                break
-            best = other
-    return best
