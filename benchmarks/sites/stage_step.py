@@ -5,7 +5,10 @@
 Each checkout serves four stages on loopback, through the coordinator. The two runs take
 turns of a few steps, during which the other is suspended, so both meet the same load
 on the machine. Every site has one core, and notes its own processor time, with that of
-all its threads, after each step. A step that a suspension has interrupted is left out.
+all its threads, at each update. A step that a suspension has interrupted is left out.
+
+The checkpoints that fall due by the clock are turned off, and with them their copies to
+the coordinator. The clock runs on during a suspension, so every turn would have one.
 """
 
 import argparse
@@ -47,11 +50,18 @@ os.sched_setaffinity(0, [{core}])
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.cli.start import main
 
-def train(*arguments, train=StageStepper.train, log=open("times", "w")):
-    train(*arguments)
+def update(*arguments, update=StageStepper._update, log=open("times", "w")):
     print(time.process_time(), file=log, flush=True)
+    return update(*arguments)
 
-StageStepper.train = train
+StageStepper._update = update
+main()
+"""
+COORDINATOR = """
+from diamond.runtime.cli.start import main
+from diamond.runtime.federation.coordinator import checkpoint_timer
+
+checkpoint_timer.SAVE_SECONDS *= 1000
 main()
 """
 PATIENCE = "--heartbeat", "3600"  # A suspended peer must not count as lost.
@@ -76,7 +86,7 @@ class Run:
             address = f"127.0.0.1:{probe.getsockname()[1]}"
         diamondc = python, "-m", "diamond.runtime.cli"
         serve = "serve", "step.diamond", "--listen", address, "--out", "run"
-        self._start(".", *diamondc, *serve, *PATIENCE)
+        self._start(".", python, "-c", COORDINATOR, *serve, *PATIENCE)
         while "listening" not in Path(self._log.name).read_text():
             self._pause()
         cores = sorted(os.sched_getaffinity(0))
@@ -132,11 +142,11 @@ def main() -> None:
     scheme = SCHEME.format(*SHAPES[options.shape])
     python = str(Path(options.python).absolute())
     sides = (sys.executable, ROOT), (python, options.checkout)
-    runs, ratios = [], []
+    ratios = []
     with contextlib.ExitStack() as stack:
-        for side in sides:
-            runs.append(Run(*side, scheme, stack))
-            runs[-1].take_turn(1)  # This one compiles.
+        runs = [Run(*side, scheme, stack) for side in sides]
+        for run in runs:
+            run.take_turn(1)  # This one compiles.
         for pair in range(options.pairs):
             order = runs[:: -1 if pair % 2 else 1]
             seconds = {run: run.take_turn(options.steps) for run in order}
