@@ -83,6 +83,11 @@ _STAGE_WARNING = (
     metavar="HOST:PORT",
     help="Where the neighbors find that port; by default, the address of --listen.",
 )
+@click.option(
+    "--relay-only",
+    is_flag=True,
+    help="Connect only to the coordinator, even if a neighbor offers an address.",
+)
 @options.heartbeat
 @options.profile
 @plugins
@@ -100,6 +105,7 @@ def join(
     dry_run: bool,
     listen: str | None,
     address: str | None,
+    relay_only: bool,
     heartbeat_timeout: int,
     profile: bool,
     output_format: str,
@@ -182,6 +188,8 @@ def join(
 
     if address is not None and listen is None:
         raise click.UsageError("--address needs --listen, which opens the port")
+    if relay_only and listen is not None:
+        raise click.UsageError("--relay-only rules out --listen: omit one of them")
     port = None if listen is None else choose_port(listen, address)
     # The argument names a file, such as a saved mail, or else is the invitation itself.
     with contextlib.suppress(OSError), Path(invitation).open("rb") as mail:
@@ -232,6 +240,7 @@ def join(
         branch_from=branch_from,
         profiles=profile,
         port=port,
+        is_relayed=relay_only,
     )
     _claim_memory(parse_address(invited.address).is_loopback)
     progress = open_progress(sys.stderr)

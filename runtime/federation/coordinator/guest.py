@@ -32,7 +32,8 @@ class Guest:
         address: Where neighbors can dial the stage. It is empty if the stage only dials
             out, and None if it has not agreed to direct routes.
         neighbors: The sites with which it could have such routes.
-        rates: Those with which it has them, as in its latest `Routes`.
+        introduced: Those whose cards it has ever been given.
+        rates: Those with which it has routes now, as in its latest `Routes`.
         brief: The header of its latest instruction, if it gets those as `Brief`s.
     """
 
@@ -49,5 +50,6 @@ class Guest:
     base: dict[str, str] = field(default_factory=dict)
     address: str | None = None
     neighbors: list[int] = field(default_factory=list)
+    introduced: set[int] = field(default_factory=set)
     rates: dict[str, float | None] = field(default_factory=dict)
     brief: dict[str, Any] | None = None

@@ -13,6 +13,7 @@ from typing import Any
 
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.rounds.protocol import Instruction, Post
+from diamond.runtime.actors.stages.step import ACTIVATIONS
 from diamond.runtime.federation.coordinator.guest import Guest
 from diamond.runtime.federation.coordinator.reception import Reception
 from diamond.runtime.federation.network.authority import Authority
@@ -20,6 +21,7 @@ from diamond.runtime.federation.network.certificates import SERVER_DOMAIN
 from diamond.runtime.federation.network.peers import Card
 from diamond.runtime.federation.protocol import Neighbors
 from diamond.runtime.federation.stages import neighbors
+from diamond.runtime.federation.stages.posts import Allowance, Route
 from diamond.runtime.federation.stages.study import StageStudy
 from diamond.runtime.federation.study import count_bytes
 
@@ -64,11 +66,12 @@ class Introductions:
             if self._has_address and (own := cards.get(guest.site)):
                 near = ((x, cards[x]) for x in guest.neighbors if x in cards)
                 told = {str(x): [*y] for x, y in near if y.address or own.address}
+                guest.introduced = guest.introduced | {*map(int, told)}
                 pem = own.address and authority.sign_server(own.name, own.certificate)
                 self._reception.send(guest, Neighbors(told, pem, self._report_seconds))
 
-    def brief(self, guest: Guest, given: Instruction) -> bool:
-        """Returns whether a site is briefed, and renews what it may relay."""
+    def brief(self, guest: Guest, given: Instruction, allowance: Allowance) -> None:
+        """Decides whether a site is briefed, and if so renews what it may relay."""
         if self._has_address and (given.restores or given.catches_up):
             guest.brief = {} if guest.brief is None else guest.brief
         if guest.brief is not None:
@@ -76,12 +79,30 @@ class Introductions:
             # A post that has gone to both sides is relayed twice if both routes fail.
             limit = self._limit_weight(guest.site, self._round_length)
             self._credits[guest.site] = 2 * limit
-            guest.owed.delegate(Post.kind, functools.partial(self._spend, guest.site))
-        return guest.brief is not None
+            guest.owed.delegate(
+                Post.kind, functools.partial(self._spend, guest, allowance)
+            )
+            # Activations that have no other way must still come before their loss.
+            may_bypass = guest.site + 1 in guest.introduced
+            allowance.forget_posts(None if may_bypass else ACTIVATIONS)
 
-    def _spend(self, site: int, header: Mapping[str, Any], layouts: Layouts) -> None:
+    def _spend(
+        self,
+        guest: Guest,
+        allowance: Allowance,
+        header: Mapping[str, Any],
+        layouts: Layouts,
+    ) -> None:
         """Checks a numbered post on its connection's thread, or raises `ValueError`."""
+        site = guest.site
         neighbors.check_numbered(self._timetable, site, header, layouts)
+        route = Route(*(header[name] for name in Route._fields))
+        is_handed = any(site in neighbors.list_next(route, x) for x in guest.introduced)
+        if route.sender != site and not is_handed:
+            raise ValueError("sent a post that cannot have been handed to it")
+        if route.topic == ACTIVATIONS and site + 1 not in guest.introduced:
+            plain = {key: x for key, x in header.items() if key != "serials"}
+            allowance.spend(plain, layouts)
         self._credits[site] -= neighbors.POST_WEIGHT + count_bytes(layouts)
         if self._credits[site] < 0:
             raise ValueError("sent more posts than the steps call for")

@@ -219,8 +219,7 @@ class StageTransport(SiteTransport[StageStudy, _Stage]):
         given, now = message.instruction, self.now()
         site.instructed_at = self._heard_at = now
         site.allowance.grant(message, only_sent=True)
-        if self._introductions.brief(site.guest, given):
-            site.allowance.forget_posts()
+        self._introductions.brief(site.guest, given, site.allowance)
         if given.saves:
             save = PendingSave([given.step, self._history], given.restores)
             self._checkpoints.pending.setdefault(given.step, save)

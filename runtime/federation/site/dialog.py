@@ -33,6 +33,7 @@ class ConsentDialog:
         ask: As `JoinOptions.ask_consent`.
         who: The person or account that agrees, for the log.
         port: The port that the user wants to open to the site's neighbors, if any.
+        is_relayed: Whether the user declines all direct routes.
 
     Attributes:
         text: The text of the offered scheme.
@@ -49,8 +50,10 @@ class ConsentDialog:
         ask: Callable[[str, Earlier], str | None],
         who: str,
         port: Port | None = None,
+        is_relayed: bool = False,
     ) -> None:
         self._port = port
+        self._is_relayed = is_relayed
         self._site, self._address = identity.site, identity.address
         self._audit, self._ask, self._who = audit, ask, who
         self.text, self._run = "", ""
@@ -103,6 +106,8 @@ class ConsentDialog:
         """Returns once the log has the site's consent to all that will leave."""
         text = describe_study(scheme, self._site, self._address, preview, policies)
         text += describe_model(self.listing, "which this site has")
+        if self._is_relayed:
+            text = text.replace(f"\n  {DIRECT}", "")
         if port := self._port:
             text += f"\n\nthis site listens on {port.listen}, and the coordinator "
             text += f"tells its neighbors to dial {port.address}"

@@ -131,7 +131,8 @@ class SiteRoutes:
 
     def _let_in(self, post: Post) -> bool:
         """Returns whether a post is due, and if so passes it along the chain."""
-        is_due = self.is_due(post)
+        # A batch that was sent ahead may come after the run has stopped early.
+        is_due = self.is_due(post) and not self._has_finished
         if is_due and isinstance(post, _HandedPost) and not self._hand_on(post):
             self._link.send(post)
         return is_due

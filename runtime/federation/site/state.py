@@ -58,6 +58,7 @@ class JoinOptions:
         branch_from: The site's checkpoint of another run, from which this one starts.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         port: Where a stage lets its neighbors connect. By default, it opens no port.
+        is_relayed: Whether the user declines all direct routes.
     """
 
     root: Path
@@ -73,6 +74,7 @@ class JoinOptions:
     branch_from: Path | None = None
     profiles: bool = False
     port: Port | None = None
+    is_relayed: bool = False
 
 
 class SiteState:
@@ -112,7 +114,12 @@ class SiteState:
             self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
         self.audit = AuditLog(run.path, identity.address, stack)
         self.dialog = ConsentDialog(
-            identity, self.audit, options.ask_consent, options.who, options.port
+            identity,
+            self.audit,
+            options.ask_consent,
+            options.who,
+            options.port,
+            is_relayed=options.is_relayed,
         )
         self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None

@@ -48,8 +48,9 @@ COPIES = (
 )
 DIRECT = (
     "if this site or a neighboring stage offers an address: the same messages directly "
-    "to that neighbor, who then sees this machine's address; also those from other "
-    "sites that are meant for both, and to the coordinator the rates of these links"
+    "to that neighbor, who then sees this machine's address; beyond that total, other "
+    "sites' tokens, norms and shared parameters that this site passes on, and to the "
+    "coordinator the rates of these links (--relay-only declines all this)"
 )
 # A run can do without what these lines name, so a site whose stored consent lacks one
 # sends none of it. A line is recognized by its wording, which must therefore stay.

@@ -300,9 +300,11 @@ class Allowance:
         """Returns whether the instructions call for another post on this route."""
         return bool(self._left.get(Route(post.sender, post.to, post.topic)))
 
-    def forget_posts(self) -> None:
-        """Stops waiting for posts, at a coordinator that they may bypass."""
-        self._left.clear()
+    def forget_posts(self, kept_topic: str | None) -> None:
+        """Stops waiting for the posts of other topics, which may bypass this end."""
+        with self._lock:
+            for route in [x for x in self._left if x.topic != kept_topic]:
+                del self._left[route]
 
     @property
     def owes_activations(self) -> bool:

@@ -29,7 +29,7 @@ from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.stages import neighbors
 from diamond.runtime.federation.stages.disclosure import DIRECT
-from diamond.runtime.federation.stages.posts import Form, Route, Timetable
+from diamond.runtime.federation.stages.posts import Allowance, Form, Route, Timetable
 from diamond.runtime.monitoring import group
 from diamond.runtime.monitoring.group_text import format_group
 from tests.cli.conftest import call as call
@@ -38,7 +38,8 @@ from tests.helpers.stages import write_scheme
 
 FORM = [Form([[("int64", (1000,))]])]
 BATCH, BACK = Route(0, (1, 2), "batch"), Route(1, (0,), "gradients")
-TIMETABLE = Timetable({}, {BATCH: FORM, BACK: FORM}, {})
+FORWARD = [Route(x, (x + 1,), "activations") for x in range(2)]
+TIMETABLE = Timetable({}, dict.fromkeys([BATCH, BACK, *FORWARD], FORM), {})
 STUDY = SimpleNamespace(timetable=TIMETABLE, num_sites=3, find_round_end=lambda _: 1)
 
 
@@ -88,6 +89,7 @@ class Chain:
         self.reception.hub = self.served.hub
         self.introductions = Introductions(STUDY, self.reception, patience=0.0)
         self.relayed = []
+        self.allowances = [Allowance(TIMETABLE, x, None, 1) for x in range(3)]
         self.sites = [
             Site(self.served, x, ports.get(x), x not in refusers, stack)
             for x in range(3)
@@ -101,10 +103,12 @@ class Chain:
         return sorted(self.reception.guests.copy().values(), key=lambda x: x.site)
 
     def instruct(self, **fields):
-        train = Train(Instruction(**fields), generation=0)
+        train = Train(Instruction(shard_ids=(0,), **fields), generation=0)
         for guest in self.guests:
             guest.saved = []
-            self.introductions.brief(guest, train.instruction)
+            allowance = self.allowances[guest.site]
+            allowance.grant(train, only_sent=True)
+            self.introductions.brief(guest, train.instruction, allowance)
             self.reception.send(guest, train)
         self.wait(lambda: all(train in x.mail for x in self.sites))
 
@@ -333,12 +337,17 @@ def test_an_address_that_nobody_could_dial_is_refused(listen, address):
 def test_a_site_that_begins_to_listen_is_asked_again(tmp_path):
     scheme, covers = load_text(write_scheme(tmp_path))[0], []
 
-    def join(port):
+    def join(port, **more):
         with contextlib.ExitStack() as stack:
             audit = AuditLog(tmp_path, "here", stack)
             identity = SimpleNamespace(site=1, address="here")
             dialog = ConsentDialog(
-                identity, audit, lambda _, x: covers.append(x.covers), "me", port
+                identity,
+                audit,
+                lambda _, x: covers.append(x.covers),
+                "me",
+                port,
+                **more,
             )
             dialog.agree_to_study(scheme, None, None, ())
             return DIRECT in dialog.optional
@@ -349,11 +358,12 @@ def test_a_site_that_begins_to_listen_is_asked_again(tmp_path):
     port = peers.Port("a:1", "b:1")
     assert [*map(join, (None, port, port, None))] == [False, True, True, True]
     assert covers == [False, True, False, True, True]
+    assert not join(None, is_relayed=True) and covers[-1]
 
 
 def test_join_has_a_port_only_if_it_is_asked_to(call, tmp_path, monkeypatch):
     def stop(invitation, name, options, progress):
-        ports.append(options.port)
+        ports.append("relayed" if options.is_relayed else options.port)
         raise SetupError("stopped")
 
     ports, local = [], make_port().listen
@@ -368,7 +378,9 @@ def test_join_has_a_port_only_if_it_is_asked_to(call, tmp_path, monkeypatch):
     assert "needs --listen" in call(*command, "--address", local)[2]
     with hubs.listening(hubs.allow) as taken:
         assert "choose another port" in call(*command, "--listen", taken)[2]
-    assert ports == [None, (local, local), (local, "a.example:70")]
+    call(*command, "--relay-only")
+    assert "omit one" in call(*command, "--listen", local, "--relay-only")[2]
+    assert ports == [None, (local, local), (local, "a.example:70"), "relayed"]
 
 
 def test_sites_that_only_dial_hang_up_on_a_revoked_neighbor(open_chain):
@@ -378,3 +390,25 @@ def test_sites_that_only_dial_hang_up_on_a_revoked_neighbor(open_chain):
     chain.served.authority.revoke(1)
     chain.wait(lambda: not (first.peers.cards or last.peers.cards))
     assert not (first.peers.find(1) or last.peers.find(1))
+
+
+def test_no_post_follows_the_end_of_the_run(open_chain):
+    chain = open_chain({1: make_port()})
+    first, middle, _ = chain.wait_until_direct()
+    finish = protocol.Finish(1, None, {}, None, None, [], None)
+    chain.reception.send(chain.guests[1], finish)
+    chain.wait(lambda: finish in middle.mail)
+    first.routes.send(make_post(BATCH))
+    chain.wait(lambda: middle.routes._arrived)
+    assert not middle.values
+
+
+def test_a_site_without_a_direct_route_is_checked_as_if_none_had_one(open_chain):
+    chain = open_chain({2: make_port()})
+    post = make_post(BATCH, serials=(0, 0))
+    with pytest.raises(ValueError, match="cannot have been handed"):
+        chain.guests[1].owed.check(post.header, post.layouts)
+    assert [x.owes_activations for x in chain.allowances] == [True, False, False]
+    post = make_post(FORWARD[0], serials=(0,))
+    chain.guests[0].owed.check(post.header, post.layouts)
+    assert not chain.allowances[0].owes_activations

@@ -128,3 +128,11 @@ def test_the_coordinator_carries_under_a_twentieth_of_small_steps(
     # Tokens, norms, headers and packets add a third to the 55 kB of the boundaries.
     assert not relayed and 55_000 < measured["post"] / 20 < 80_000
     assert sum(measured[x] for x in others) < 0.05 * measured["post"]
+
+
+def test_some_pairs_may_be_direct_and_others_relayed(tmp_path, monkeypatch):
+    study = open_study(tmp_path, monkeypatch, **CASES["tied"])
+    relayed = listen(study, [2], monkeypatch)
+    study.train()
+    read_served_run(study).assert_equal_to_mesh()
+    assert relayed["activations"] == 12 and not relayed["shared gradient"]
