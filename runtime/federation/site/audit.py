@@ -30,9 +30,8 @@ AGREED, SENT = "agreed", "sent"
 # power cut. The lines for other messages are not, since every round would then wait for
 # the disk.
 _DURABLE_KINDS = (protocol.SCAN, protocol.SUMMARY, protocol.Model.kind, Saved.kind)
-_PIECE_BYTES = (
-    2**24
-)  # Hashing this much delays a heartbeat by under a tenth of a second.
+# Hashing this much delays a heartbeat by under a tenth of a second.
+_PIECE_BYTES = 2**24
 
 
 class AuditLog:
