@@ -48,6 +48,11 @@ and D, the anchors get three fifths, and each gate one fifth. A gate with fewer 
 than tokens is a sum of two rows, as above, and has no factor of 4. Only a small model
 with few tokens exceeds the percentage, since it gets up to 256 rows in each table.
 
+Shared rows say little about a token, but the last stage holds the head, which has W
+weights for each. If a gated model's anchors are shared, the last one therefore adds the
+token's weights in the head, rolled by one channel. Unless the head is tied, they are
+multiplied by sqrt(W) / 2. This takes no parameter and no message.
+
 The boundaries belong to the model, which computes the same function on any mesh. A
 pipeline cuts only at boundaries, so each of its chunks must consist of whole segments.
 

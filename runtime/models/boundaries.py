@@ -69,6 +69,12 @@ def count_gated_rows(config: Transformer, vocab_size: int) -> tuple[int, int]:
     return anchors, min(vocab_size, max((rows - anchors) // 2, least))
 
 
+def has_head_anchors(config: Transformer, vocab_size: int) -> bool:
+    """Returns whether the last boundary's anchors also read the head's weights."""
+    is_gated = config.boundary is not None and config.boundary.gated
+    return is_gated and count_gated_rows(config, vocab_size)[0] < vocab_size
+
+
 def _count_spare_rows(config: Transformer, vocab_size: int, percent: int) -> int:
     """Returns the rows that a boundary's tables may have, if all add that percentage.
 
@@ -141,6 +147,8 @@ class Boundary(nnx.Module):
         self.vocab_size = vocab_size
         self.narrow_width = config.boundary.width
         self.is_gated = config.boundary.gated
+        is_last = index == count_boundaries(config) - 1
+        self.reads_head = is_last and has_head_anchors(config, vocab_size)
         shape, dims = (config.width, self.narrow_width), ("entries", "embed")
         if self.is_gated:
             num_rows, num_gates = count_gated_rows(config, vocab_size)

@@ -242,10 +242,30 @@ class TransformerModule(nnx.Module):
         x = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
         return apply_dropout(self.drop, self._add_positions(x), self.sequence_group)
 
-    def look_up_rows(self, boundary: Boundary, tokens: jax.Array) -> TokenRows:
-        """Returns a bottleneck's rows, with any positions added to the anchors."""
+    def look_up_rows(
+        self, boundary: Boundary, tokens: jax.Array, of_head: jax.Array | None
+    ) -> TokenRows:
+        """Returns a bottleneck's rows, given the result of `look_up_head`."""
         rows = boundary.look_up(tokens)
-        return rows._replace(anchors=self._add_positions(rows.anchors))
+        anchors = self._add_positions(rows.anchors)
+        if boundary.reads_head and of_head is not None:
+            anchors += of_head.astype(anchors.dtype)
+        return rows._replace(anchors=anchors)
+
+    def look_up_head(self, tokens: jax.Array) -> jax.Array | None:
+        """Returns what the head's weights add to the last anchors, if anything."""
+        if self.boundaries is None or not self.boundaries[-1].reads_head:
+            return None
+        if self.head is None:
+            rows = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
+        else:
+            rows = lookup_embeddings(
+                self.head.merge_matrix().T, tokens, self.vocab_group
+            )
+            # A head's weights shrink with the root of the width, and anchors do not.
+            rows *= math.sqrt(rows.shape[-1]) / 2
+        # In their own channels, they would make each token predict itself.
+        return jnp.roll(rows, 1, axis=-1)
 
     def _add_positions(self, x: jax.Array) -> jax.Array:
         if self.places is None:
@@ -267,7 +287,8 @@ class TransformerModule(nnx.Module):
         apply = functools.partial(apply_blocks, self, self.blocks, call)
         if self.boundaries is None:
             return apply(x, self.remat)
-        rows = [(each, self.look_up_rows(each, tokens)) for each in self.boundaries]
+        of_head = self.look_up_head(tokens)
+        rows = [(b, self.look_up_rows(b, tokens, of_head)) for b in self.boundaries]
         segments = Segments(self.segment_size, jax.tree.leaves(x)[0], rows)
         y = apply(segments.open_stream(x), self.remat, segments.wrap_block)
         return segments.close_stream(y)
@@ -317,7 +338,7 @@ class TransformerModule(nnx.Module):
             x = self.vocab_group.copy_to_group(x)
         if self.head is None:
             return x, self.embed[...], 0
-        return x, self.head.kernel[...], 1
+        return x, self.head.merge_matrix(), 1
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""

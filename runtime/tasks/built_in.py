@@ -58,6 +58,7 @@ from diamond.runtime.models import (
     functionalize,
     make_module_factory,
 )
+from diamond.runtime.models.boundaries import has_head_anchors
 from diamond.runtime.models.frozen_base import narrow_base
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
@@ -228,7 +229,8 @@ def _build_model_task(
         if not isinstance(config, Transformer):
             model = model._replace(num_blocks=0)
         elif loss is None:  # What a trace would find is known.
-            use = BlockUse("", is_looped(config.layers, train.remat), ("head",))
+            late = () if has_head_anchors(config, spec.num_outputs) else ("head",)
+            use = BlockUse("", is_looped(config.layers, train.remat), late)
             model = model._replace(block_use=use)
         task = build_task(train, model, objective, optimizer, shapes=shapes)
         is_narrow = isinstance(config, Transformer) and config.width <= MAX_TILED_WIDTH
@@ -246,7 +248,9 @@ def _build_model_task(
         stages = split_transformer(factory, objective, spec.separator, axes)
         stages = stages._replace(balance=balance)
         parts = make_stage_parts(stages, objective, train.remat, axes, pooled)
-        bottlenecks = make_bottlenecks(config, stages.ends, objective, axes)
+        bottlenecks = make_bottlenecks(
+            config, spec.num_outputs, stages.ends, objective, axes
+        )
         return parts._replace(bottlenecks=bottlenecks)
 
     block_order = order_stacked_blocks(stage_blocks, num_chunks)

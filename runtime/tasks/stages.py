@@ -29,7 +29,11 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_factor
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models import FunctionalModule, ModuleFactory, functionalize
-from diamond.runtime.models.boundaries import Boundary, count_boundaries
+from diamond.runtime.models.boundaries import (
+    Boundary,
+    count_boundaries,
+    has_head_anchors,
+)
 from diamond.runtime.models.functional import select_submodule
 from diamond.runtime.models.segments import apply_chosen
 from diamond.runtime.models.transformer import find_documents
@@ -122,7 +126,11 @@ def make_stage_parts(
 
 
 def make_bottlenecks(
-    config: Transformer, ends: FunctionalModule, objective: Objective, axes: ModelAxes
+    config: Transformer,
+    vocab_size: int,
+    ends: FunctionalModule,
+    objective: Objective,
+    axes: ModelAxes,
 ) -> Bottlenecks | None:
     """Returns a transformer's boundaries, given its layers outside the blocks."""
     if config.boundary is None or not count_boundaries(config):
@@ -136,18 +144,23 @@ def make_bottlenecks(
         tokens = objective.select_tokens(
             find_model_call(loss, casts.batch(batch)), axes
         )
+        # This may communicate, which all stages then have to do alike.
+        of_head = module.look_up_head(tokens) if method is Boundary.decode else None
         return apply_chosen(
-            lambda each: method(each, *inputs, module.look_up_rows(each, tokens)),
+            lambda b: method(b, *inputs, module.look_up_rows(b, tokens, of_head)),
             module.boundaries,
             index,
         )
 
+    layers = ["boundaries", "places"]
+    if has_head_anchors(config, vocab_size):
+        layers.append("embed" if config.tied else "head")
     return Bottlenecks(
         width=config.boundary.width,
         every=config.boundary.every,
         num_segments=count_boundaries(config) + 1,
         is_gated=config.boundary.gated,
-        layers=tuple(name for name in ("boundaries", "places") if name in ends.dims),
+        layers=tuple(name for name in layers if name in ends.dims),
         encode=functools.partial(call, Boundary.encode),
         decode=functools.partial(call, Boundary.decode),
     )

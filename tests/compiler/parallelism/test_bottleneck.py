@@ -26,7 +26,8 @@ NARROW = 3
 MODEL = replace(pipelines.MODEL, boundary=Bottleneck(NARROW))
 PAIRS = replace(MODEL, boundary=Bottleneck(NARROW, every=2))
 GPT = replace(MODEL, positions="learned", tied=True, dropout=0.1)
-GATED = replace(MODEL, boundary=Bottleneck(NARROW, every=2, gated=True))
+# With so many tokens, the tables are hashed, and the last anchors read the head.
+GATED = replace(MODEL, vocabulary=302, boundary=Bottleneck(NARROW, 2, gated=True))
 MUON = Call("muon", (("learning_rate", 0.01), ("weight_decay", 0.1)))
 STAGES = ("stage", 2, TERMS["one_f_one_b"])
 # The mesh's axes, and further arguments of `cut_scheme`.

@@ -201,6 +201,26 @@ def test_a_shared_gate_is_the_sum_of_two_rows():
     np.testing.assert_allclose(found[0], expected, 0, 1e-6)
 
 
+@pytest.mark.parametrize("tied", [False, True])
+def test_the_last_hashed_anchors_also_read_the_head(tied):
+    model = build(replace(GATED, tied=tied), 301)
+    params = draw_params(model)
+
+    def find_added(params):
+        module = model.merge(params)
+        of_head = module.look_up_head(TOKENS)
+        return [
+            module.look_up_rows(x, TOKENS, of_head).anchors - x.look_up(TOKENS).anchors
+            for x in module.boundaries
+        ]
+
+    first, last = jax.jit(find_added)(params)
+    host = jax.device_get(params)
+    rows = host["embed"] if tied else 2**0.5 * host["head"]["kernel"].T
+    assert not np.any(first)
+    np.testing.assert_allclose(last, np.roll(rows[TOKENS], 1, axis=-1), 0, 1e-6)
+
+
 def test_muon_takes_each_projection_as_a_matrix_and_leaves_the_anchors():
     dims = list_dims(build(MODEL).dims)
     for name in ("encoder", "decoder"):

@@ -39,7 +39,8 @@ CASES = {
     "gated": {
         "layers": 6,
         "mesh": "stage = 3",
-        "model": "boundary = bottleneck(width = 3, every = 2, gated = true)",
+        "model": "vocabulary = 301; "
+        "boundary = bottleneck(width = 3, every = 2, gated = true)",
         "pipeline": ROTATED,
         "optimizer": "muon(lr = 0.02)",
     },
