@@ -163,13 +163,6 @@ class Dense(nnx.Module):
         is_packed = isinstance(self.kernel, PackedParam)
         return not is_packed and all(x is None for x in extras)
 
-    def merge_matrix(self) -> jax.Array:
-        """Returns a kernel of two dims, with the correction of any adapter added."""
-        kernel = self.kernel[...]
-        if self.adapter is None:
-            return kernel
-        return kernel + self.adapter(jnp.eye(len(kernel), dtype=kernel.dtype))
-
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[..., *in_shape]` to `[..., *out_shape]`."""
         if self.column_group is not None:

@@ -259,9 +259,7 @@ class TransformerModule(nnx.Module):
         if self.head is None:
             rows = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
         else:
-            rows = lookup_embeddings(
-                self.head.merge_matrix().T, tokens, self.vocab_group
-            )
+            rows = lookup_embeddings(self.head.kernel[...].T, tokens, self.vocab_group)
             # A head's weights shrink with the root of the width, and anchors do not.
             rows *= math.sqrt(rows.shape[-1]) / 2
         # In their own channels, they would make each token predict itself.
@@ -338,7 +336,7 @@ class TransformerModule(nnx.Module):
             x = self.vocab_group.copy_to_group(x)
         if self.head is None:
             return x, self.embed[...], 0
-        return x, self.head.merge_matrix(), 1
+        return x, self.head.kernel[...], 1
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
