@@ -176,12 +176,7 @@ class CachedDecoder:
 
         settings = LoopSettings(replace_blocks=replace_blocks, block_index=block_index)
         with configure_loop(settings):
-            features = module.compute_features(tokens[None])
-        stored = params["head"]["kernel"] if "head" in params else params["embed"]
-        if stored.dtype == jnp.bfloat16:
-            results["head"] = _apply_narrow_head(module, features[0, :1])
-        else:
-            results["head"] = module.compute_logits(features)[0, 0]
+            results["head"] = module(tokens[None])[0, 0]
         return results[part], layer.cache
 
     def __call__(self, ids: list[int]) -> Any:
@@ -205,20 +200,6 @@ class CachedDecoder:
             start += max(1, min(count, last - start))
         self._ids = list(ids)
         return x
-
-
-def _apply_narrow_head(module: Any, features: jax.Array) -> Any:
-    """Returns the logits for one token's `[1, width]`, from a head that is in bf16.
-
-    For a matrix product, XLA would first copy the head to fp32, which takes 2 GiB for
-    an 8B model. Within a sum of products, it widens each value as it reads it.
-    """
-    x, head = module.norm(features), module.head
-    if head is None:
-        return (x * module.embed[...]).sum(1)
-    # Reading the attribute `kernel` would add any adapter's update to all of it.
-    logits = (x.T * vars(head)["kernel"][...]).sum(0)
-    return logits if head.adapter is None else logits + head.adapter(x)[0]
 
 
 class Sampling(NamedTuple):
