@@ -61,7 +61,8 @@ def audit(run: Path, output_format: str) -> None:
     At a stage of a pipeline, `post` carries tokens, activations, gradients or
     parameters for other stages, `meet` an update for the same stage of other replicas,
     and `measured` the held-out metrics. `reach` carries any address that the site
-    offers, and `routes` the rates of its direct routes.
+    offers, and `routes` the rates of its direct routes. `pace` carries its device and
+    its times, and `copy` the trained parameters and the optimizer of a checkpoint.
 
     Under masked sums, `roster`, `seals` and `keys` carry public or encrypted keys, and
     `moments` the columns' masked means and variances. `give` carries the training state

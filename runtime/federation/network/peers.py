@@ -41,10 +41,12 @@ def choose_port(listen: str, address: str | None) -> Port:
     local, public = map(addresses.parse_address, (listen, address or listen))
     if public.is_wildcard and not address:
         public = public._replace(host=addresses.name_this_host())
-    if public.is_wildcard or not (local.port and public.port):
+    if not (local.port and public.port):
+        raise SetupError("no site can connect to port 0: choose one, such as 8444")
+    if public.is_wildcard:
         raise SetupError(
-            f"no site can connect to {public if local.port else local}: give a port "
-            "other than 0, and in --address this machine as other sites see it"
+            f"no site can connect to {public}: give --address the name or the address "
+            "by which other sites reach this machine"
         )
     addresses.resolve_listen_address(local, "join")
     return Port(str(local), str(public))
