@@ -95,7 +95,7 @@ def _format_ratio(values: Sequence[float], bases: Sequence[float]) -> str:
     ratios = [value / base for value, base in zip(values, bases, strict=True)]
     mean = sum(values) / sum(bases)
     form = ".1f" if mean > 5 else ".2f"
-    if min(ratios) == max(ratios):
+    if math.isclose(min(ratios), max(ratios)):
         return f"{mean:{form}}"
     return f"{mean:{form}} ({min(ratios):{form}} to {max(ratios):{form}})"
 
