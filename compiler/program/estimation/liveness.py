@@ -49,7 +49,7 @@ _CHEAP = _parse_names("""
 """)
 _EXPENSIVE = _parse_names("""
     gather exp exp2 log log1p tanh logistic rsqrt sqrt div sin cos pow erf rem
-    expm1 nextafter erf_inv cbrt
+    expm1 nextafter erf_inv cbrt look_up
 """)
 FUSIBLE = _CHEAP | _EXPENSIVE
 

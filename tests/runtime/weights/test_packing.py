@@ -13,6 +13,7 @@ from diamond.compiler.parallelism.layers.packing import (
     Packing,
     apply_kernel,
 )
+from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.weights import quantize
 from diamond.runtime.weights.lazy import LazyStack, release_pages
 
@@ -84,3 +85,10 @@ def test_a_cpu_decodes_four_bits_without_a_gather(name):
     assert "gather" not in traced.lower().as_text()
     found = np.asarray(traced.lower().compile()(data))
     assert found.tobytes() == packing.unpack(data).tobytes()
+
+
+def test_the_estimate_knows_that_looking_up_a_level_stores_nothing():
+    packing = Packing("nf4", dim=-2, block=64)
+    data = jax.ShapeDtypeStruct((72, 100), np.uint8)
+    traced = jax.make_jaxpr(lambda x: packing.unpack(x).astype("bfloat16"))(data)
+    assert estimate_peak_bytes(traced.jaxpr, []) < 4 * 128 * 100
