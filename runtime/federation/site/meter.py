@@ -115,9 +115,8 @@ class MeteredLink:
         If it cannot be logged, it stays here, and this or `receive` raises `RunError`.
         """
         with self._lock:
-            so_far = max(self._meter.num_bytes, self.num_bytes)
             size = self._connection.estimate_sent_bytes(message)
-            self._meter.reserve(so_far + size, is_post=isinstance(message, Post))
+            self._reserve(size, is_post=isinstance(message, Post))
             # No line may overtake another, so that the log has the order of the wire.
             is_behind = self._line and getgeneratorstate(self._line) != GEN_CLOSED
             if isinstance(message, ParcelPiece):  # `log_block` has covered it.
@@ -132,10 +131,13 @@ class MeteredLink:
     def send_to_peer(self, stream: Stream, site: int, message: Message) -> None:
         """Does as `send` on another site's stream, which ends if the log fails."""
         with self._lock:
-            so_far = max(self._meter.num_bytes, self.num_bytes)
-            size = stream.transfers.estimate_sent_bytes(message)
-            self._meter.reserve(so_far + size, is_post=True)
+            self._reserve(stream.transfers.estimate_sent_bytes(message), is_post=True)
             stream.send(message, self._audit.record(message, f"site {site}"))
+
+    def _reserve(self, size: int, *, is_post: bool) -> None:
+        """Counts bytes that are about to leave. The caller holds the lock."""
+        so_far = max(self._meter.num_bytes, self.num_bytes)
+        self._meter.reserve(so_far + size, is_post=is_post)
 
     def settle_peer(self, stream: Stream) -> None:
         """Removes a stream that has ended from `peers`, and keeps its count."""
