@@ -20,6 +20,7 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.checkpoints.manifest import read_manifest
+from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.data.sites.doubts import read_doubts, read_gaps
 from diamond.runtime.data.sites.flow import read_flow
 from diamond.runtime.failures import Failure, SetupError
@@ -86,9 +87,8 @@ def report_run(run_dir: Path) -> Report:
     if type(start) is int:
         warnings.append(f"This run branched from another one after step {start:,}.")
     for record in iter_records(run.metrics, ["changed"]):
-        # The values stay out of a report, since they may be digests of private data.
         texts = record["changed"] if isinstance(record["changed"], list) else []
-        names = ", ".join(str(x).partition(":")[0] for x in texts)
+        names = ", ".join(dict.fromkeys(_name_change(str(x)) for x in texts))
         warnings.append(f"Settings changed after step {record['step']:,}: {names}.")
     for change in served.changes:
         # If a site changed its data before the first step, all training used the new
@@ -104,6 +104,15 @@ def report_run(run_dir: Path) -> Report:
         note = "As planned before the first step. Names are those of all sites."
         sections.append(Section("What left each site", (), [note], "\n".join(lines)))
     return Report(status.scheme, warnings, [*sections, *describe_origin(meta)])
+
+
+def _name_change(line: str) -> str:
+    """Returns the setting that a line of `describe_differences` is about.
+
+    The values stay out of a report, since they may be digests of private data. So do
+    the names of single files, which a scheme with a pattern does not reveal.
+    """
+    return CONTENTS_KEY if CONTENTS_KEY in line else line.partition(": saved ")[0]
 
 
 def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:

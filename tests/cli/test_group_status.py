@@ -146,6 +146,16 @@ def test_a_report_has_the_losses_and_the_changes_of_earlier_starts(group):
     assert "Settings changed after step 2: train.clip." in report.warnings
 
 
+def test_a_report_names_a_changed_clause_but_no_file_of_the_data(group):
+    (run := RunDirectory(group.folder)).write_info("tiny", 7, None, 6)
+    clause = "replicas over site: compression"
+    names = clause, "data contents of notes/a.txt", "data contents of notes/b.txt"
+    changed = [f"{name}: saved 0, now 1" for name in names]
+    run.metrics.write_text(json.dumps({"step": 2, "changed": changed}) + "\n")
+    expected = f"Settings changed after step 2: {clause}, data contents."
+    assert expected in report_run(group.folder).warnings
+
+
 def test_a_start_from_an_earlier_step_shows_at_once(group, call):
     RunDirectory(group.folder).write_info("tiny", 7, None, 6)
     write_presence(group.folder, least=3, has_agreed={"0": True})
