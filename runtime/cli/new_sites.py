@@ -116,8 +116,9 @@ def _describe_imported(folder: Path, project: Path) -> dict[str, str]:
         raise SetupError(
             f"--model takes a language model, but {folder} is a classifier"
         )
-    # Unlike `Path.resolve`, this lets the folder be a symbolic link to another disk.
-    inside = Path(os.path.relpath(folder, project))
+    # A run follows no symbolic link out of the project, so the real places count.
+    folder = Path(os.path.relpath(os.path.realpath(folder)))
+    inside = Path(os.path.relpath(folder, os.path.realpath(project)))
     if ".." in inside.parts:
         raise SetupError(
             f"{folder} is outside the project, where its scheme cannot read: move it "

@@ -340,6 +340,16 @@ def test_a_project_goes_beside_an_import_and_keeps_the_conversations(call):
     assert Path("home/chats.jsonl").read_text() == "mine"
 
 
+def test_a_link_to_an_import_counts_as_the_place_that_it_leads_to(call):
+    write_model(Path("disk/base"), "language")
+    Path("p").mkdir()
+    Path("p/base").symlink_to("../disk/base")
+    code, _, err = new_for_sites(call, "p", "p/base")
+    assert code == 2 and "`diamondc new disk`" in err
+    assert new_for_sites(call, "disk", "p/base")[0] == 0
+    assert 'folder = "base"' in Path("disk/disk.diamond").read_text()
+
+
 def test_an_imported_classifier_gets_no_project(call):
     write_model(Path("p/base"), "text")
     code, _, err = new_for_sites(call, "p", "p/base")
