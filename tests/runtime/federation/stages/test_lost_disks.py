@@ -122,6 +122,14 @@ def test_with_rare_copies_all_go_back_to_an_old_one(tmp_path, monkeypatch):
     group.assert_equal_to_launch(group.text)
 
 
+def test_an_offloaded_optimizer_is_copied_and_brought_back(tmp_path, monkeypatch):
+    group = Group(tmp_path, monkeypatch, train=f"{LORA}; offload = optimizer", steps=5)
+    group.after_copy(1, 2, kill)
+    group.train()
+    assert group.list_starts() == [0, 2]
+    group.assert_equal_to_launch(group.text.replace("; offload = optimizer", ""), BOUND)
+
+
 def test_a_damaged_copy_gives_way_to_the_one_before(tmp_path, monkeypatch):
     def damage_and_kill():
         files = group.run_dir.glob("checkpoints/step-00000004/**/c/**/0")
