@@ -5,15 +5,14 @@ leave much out and so err on the low side: a strategy that passes them may still
 """
 
 import math
-from statistics import fmean
 
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.program.placements import choose_placement
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds
 from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
-from diamond.dsl.vocabulary.queries.site_hardware import list_devices
 from diamond.runtime.planning.candidates import Candidate, Pricer
 from diamond.runtime.planning.decisions import Values
 
@@ -55,11 +54,10 @@ def rule_out_keeping_more(
 
 def may_hold_weights(pricer: Pricer, known: Candidate, weight_bytes: float) -> bool:
     """Returns False if weights of this size alone would exceed all devices together."""
-    if known.scheme.train.offload != "none":
+    if choose_placement(known.plan).takes_turns:
         return True
-    devices = list_devices(known.scheme) or [None]
-    rooms = (pricer.count_usable_bytes(known._replace(device=x)) for x in devices)
-    return weight_bytes * known.num_parameters < fmean(rooms) * known.plan.num_devices
+    room = pricer.count_mean_usable_bytes(known) * known.plan.num_devices
+    return weight_bytes * known.num_parameters < room
 
 
 def count_least_bytes(scheme: Scheme, known: Candidate) -> float:
@@ -68,7 +66,7 @@ def count_least_bytes(scheme: Scheme, known: Candidate) -> float:
     It is 0 if some of those may lie elsewhere, or if the devices hold unequal shares.
     """
     mixers = {type(block.centralization) for block in scheme.replicas}
-    if vocabulary.ParameterServer in mixers or scheme.train.offload != "none":
+    if vocabulary.ParameterServer in mixers or choose_placement(known.plan).takes_turns:
         return 0
     frozen, trained = count_parameter_bytes(known)
     local = sum(t.nbytes for t in known.plan.local_tensors if t.is_updated)

@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from diamond.compiler.cost.goodput import can_run_as_actors
@@ -20,10 +21,9 @@ from diamond.compiler.islands.stages.timing import (
     estimate_pipeline_time,
     price_stage_runs,
 )
-from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
-from diamond.compiler.plan import Exchange, Plan
+from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
     add_work_and_activations,
@@ -32,10 +32,14 @@ from diamond.compiler.program.estimation.estimates import (
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_filled
-from diamond.dsl.vocabulary import Local, Scheme
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import Device, find_accelerator
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
-from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices, scale_link
+from diamond.dsl.vocabulary.queries.site_hardware import (
+    list_devices,
+    list_stage_devices,
+    scale_link,
+)
 from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.assembly.whole_run import (
@@ -49,16 +53,13 @@ from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
+from diamond.runtime.planning import vetting
 from diamond.runtime.planning.decisions import Values
-from diamond.runtime.planning.priors import Penalty, estimate_penalty, knows_codec
+from diamond.runtime.planning.priors import Penalty
 from diamond.runtime.planning.published import scale_penalty
 from diamond.runtime.planning.stages import StageTraces, find_planned_stages
-from diamond.runtime.policy.daily_limit import find_quota_share
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.training.session import Session
-
-# With fewer, replicas would be an ensemble more than one model.
-MIN_ROUNDS = 2
 
 
 class Candidate(NamedTuple):
@@ -191,9 +192,9 @@ class Pricer:
             with source_map.locate_errors(), wrap_value_errors():
                 candidate = self._lay_out(scheme, values, may_scale)
             scheme, plan = candidate.scheme, candidate.plan
-            _check_choice(scheme, plan, values)
-            penalty = candidate.scale(_estimate_penalty(scheme, values))
-            _check_quota(scheme, _lengthen(plan, penalty))
+            vetting.check_choice(scheme, plan, values)
+            penalty = candidate.scale(vetting.find_prior(scheme, values))
+            vetting.check_quota(scheme, _lengthen(plan, penalty))
         except (SchemeError, InvalidSchemeError) as error:
             return Rejection(values, error)
         candidate = self.reprice(candidate, penalty)
@@ -266,6 +267,12 @@ class Pricer:
             # Each member of the outermost axis is a machine like this one.
             num_sharing = plan.num_devices // plan.axes[0].size
         return subtract_margin(self.machine.memory / num_sharing, self.machine.platform)
+
+    def count_mean_usable_bytes(self, candidate: Candidate) -> float:
+        """Returns the mean of `count_usable_bytes` over devices that may be unequal."""
+        devices = list_devices(candidate.scheme) or [None]
+        variants = (candidate._replace(device=device) for device in devices)
+        return fmean(map(self.count_usable_bytes, variants))
 
     def _lay_out(self, scheme: Scheme, values: Values, may_scale: bool) -> Candidate:
         """Returns a candidate with its plan and its memory, but without its runs."""
@@ -398,61 +405,3 @@ def count_steps(plan: Plan, penalty: Penalty | None) -> int:
 
 def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:
     return replace(plan, steps=count_steps(plan, penalty))
-
-
-def _check_quota(scheme: Scheme, plan: Plan) -> None:
-    """Raises `InvalidSchemeError` if a run of the plan's length exceeds the policy."""
-    train = replace(scheme.train, steps=plan.steps)
-    find_quota_share(replace(scheme, train=train), plan)
-
-
-def _is_open(values: Values, prefix: str) -> bool:
-    return any(f"{path}.".startswith(f"{prefix}.") for path in values)
-
-
-def _check_choice(scheme: Scheme, plan: Plan, values: Values) -> None:
-    """Raises `InvalidSchemeError` for values that would win because they look free."""
-    for exchange in plan.exchanges:
-        is_open = _is_open(values, f"replicas.{exchange.agreement.axis}.consistency")
-        if is_open and exchange.every > max(plan.steps // MIN_ROUNDS, 1):
-            raise InvalidSchemeError(
-                f"{plan.steps:,} steps have fewer than {MIN_ROUNDS} such rounds"
-            )
-        _check_timing(scheme, exchange, values)
-    axis = find_rows_axis(plan.axes)
-    is_chosen = axis is not None and f"parallelism.{axis.name}" in values
-    if is_chosen and plan.optimizer is not None and plan.optimizer.name == "adam":
-        raise InvalidSchemeError("it would make `adam` lazy, which trains differently")
-    for traffic in plan.traffic:
-        if traffic.by_partitioner and f"parallelism.{traffic.axis}" in values:
-            raise InvalidSchemeError(
-                "XLA divides this model, so its messages are unknown before compiling"
-            )
-
-
-def _check_timing(scheme: Scheme, exchange: Exchange, values: Values) -> None:
-    """Raises `InvalidSchemeError` for a chosen timing that no trial is like."""
-    rule = exchange.agreement.consistency
-    if not isinstance(rule, Local):
-        return
-    # What `vary` lists is the user's choice.
-    free = values.keys() - {domain.path for domain in scheme.vary}
-    path = f"replicas.{exchange.agreement.axis}.consistency"
-    chosen = [f"{path}.{name}" in free for name in ("every", "delay")]
-    # Under `unsent = keep`, a pause of the link costs steps, since fewer values travel.
-    gap = rule.every // rule.fragments
-    least = gap - 1 if rule.unsent == "keep" and all(chosen) else 0
-    if any(chosen) and not least <= rule.delay <= gap:
-        raise InvalidSchemeError("such a `delay` was never measured with this period")
-
-
-def _estimate_penalty(scheme: Scheme, values: Values) -> Penalty | None:
-    """Returns the prior, in which a fixed part that was never measured counts as free.
-
-    An open codec that was never measured has none, or its lossiest form would win.
-    """
-    for block in scheme.replicas:
-        is_open = _is_open(values, f"replicas.{block.axis}.compression")
-        if is_open and not knows_codec(scheme, block):
-            return None
-    return estimate_penalty(scheme)

@@ -18,6 +18,7 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimation.estimates import add_work_and_activations
+from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary import Scheme
@@ -56,7 +57,7 @@ def find_own_step(scheme: Scheme, root: Path, machine: Machine) -> OwnStep | Non
     """Returns a replica to time, or None unless it is a small, plain one on a CPU."""
     train = scheme.train
     # A divided model needs several devices, and a private step needs a run's secrets.
-    is_plain = not (scheme.parallelism or train.privacy) and train.offload == "none"
+    is_plain = not (scheme.parallelism or train.privacy)
     has_gradients = find_regime(scheme.model).has_gradients
     if machine.platform != "cpu" or not (is_plain and has_gradients):
         return None
@@ -65,6 +66,8 @@ def find_own_step(scheme: Scheme, root: Path, machine: Machine) -> OwnStep | Non
     except (SchemeError, InvalidSchemeError, ValueError):
         # The caller reports a mistake at its place, or tries other values for `auto`.
         return None
+    if choose_placement(step.plan).takes_turns:
+        return None  # Its time would include copies, which are priced separately.
     fits = count_peak_bytes(step.plan) <= MAX_MEMORY_SHARE * machine.memory
     is_short = estimate_compute_seconds(step.plan, machine) <= MAX_SECONDS
     return step if fits and is_short else None

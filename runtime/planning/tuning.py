@@ -66,10 +66,8 @@ def iter_nearby_pipelines(
 
 def _exceeds_all_devices(candidate: Candidate, pricer: Pricer) -> bool:
     """Returns whether the stages' state alone is too large, wherever they are cut."""
-    devices = sites.list_devices(candidate.scheme) if candidate.device else [None]
-    rooms = [pricer.count_usable_bytes(candidate._replace(device=x)) for x in devices]
     states = [stage.state_bytes for stage in candidate.stages]
-    return sum(states) > len(states) * sum(rooms) / len(rooms)
+    return sum(states) > len(states) * pricer.count_mean_usable_bytes(candidate)
 
 
 def find_next_accumulate(
