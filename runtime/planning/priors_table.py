@@ -179,9 +179,8 @@ class Table:
         # The most measured numbers are the base, and the others say what changes it.
         [(base, _)] = Counter(trial.codec for trial, _ in near).most_common(1)
         periods = [(_get_period(t.rule), x) for t, x in near if t.codec == base]
-        # What a codec adds need not grow with the period, so take the nearest trials.
         period = _get_period(rule)
-        excess, doubts = _blend(periods, period)
+        excess, doubts = _blend(_fill_dips(periods), period)
         for name in _list_numbers(codec):
             if (value := scale * getattr(codec, name)) != getattr(base, name):
                 change = _estimate_change(rows, name, base, value)
@@ -202,6 +201,20 @@ def _estimate_change(
     points = max(curves.values(), key=len)
     old, new = (interpolate(points, 1 / x) for x in (getattr(base, name), value))
     return Estimate(new.excess - old.excess, new.doubts)
+
+
+def _fill_dips(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
+    """Raises what a codec adds at a period, where it added far more at a shorter one.
+
+    What a codec adds may shrink a little as the rule's own part grows. But a trial with
+    a long period has only a few rounds, and may reach its loss before the error that
+    the codec holds back has built up. Another task need not be so lucky.
+    """
+    filled = []
+    for period, excess in points:
+        worst = max((x for p, x in points if p < period), default=excess)
+        filled.append((period, worst if worst > excess + MOST_NOISE else excess))
+    return filled
 
 
 def _blend(points: Sequence[tuple[float, float]], x: float) -> Estimate:

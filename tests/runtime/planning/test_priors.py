@@ -76,6 +76,16 @@ def test_every_candidate_is_legal_and_dearer_than_the_exact_one(task):
     assert all(p.low < p.factor < p.high and p.factor > 1.005 for p in others)
 
 
+@pytest.mark.parametrize("task", [TASK, "mesh { site = 4 }\n"])
+def test_a_rarer_sparse_exchange_is_never_cheaper(task):
+    codec = "compression = tile_topk(density = 3.125 %, bits = 2, decay = 0.95)"
+    factors = [
+        estimate(f"consistency = local(every = {every}); {codec}", task=task).factor
+        for every in (4, 15, 32, 48, 100)
+    ]
+    assert factors == sorted(factors)
+
+
 def test_a_measured_exchange_gets_its_own_figure():
     exchange = parse("local(every = 32)", "none")
     [trial] = [t for t in read_trials() if t[:4] == ("text", 4, *exchange)]
