@@ -75,6 +75,17 @@ def test_the_worst_take_over_from_the_best(whole) -> None:
                 assert abs(math.log10(ratio)) == pytest.approx(0.3, abs=0.01)
 
 
+@pytest.mark.slow
+def test_offloading_changes_no_round(tmp_path) -> None:
+    rounds = []
+    for offload in ("none", "optimizer"):
+        scheme = _scheme("train.optimizer=adam(lr = 0.01)", f"train.offload={offload}")
+        diamond.run(scheme, tmp_path / offload)
+        rounds.append(_list_rounds(tmp_path / offload)[-1])
+    assert rounds[1].pop("scores") == pytest.approx(rounds[0].pop("scores"), rel=1e-4)
+    assert rounds[1] == rounds[0]
+
+
 def test_each_member_is_plain_sgd_at_the_rates_of_its_schedule(whole) -> None:
     """The last step follows a round, so a rate that came late would show."""
     folder, result = whole

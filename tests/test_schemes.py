@@ -109,6 +109,7 @@ def test_the_compared_draws_have_each_feature_and_pairs_of_them():
         ("offload = parameters", "zero"),
         ("offload = optimizer", "by_loss"),
         ("population", "by_rate"),
+        ("population", "offload"),
         ("population", "compression"),
         ("sources", "separator", "pipeline"),
     ):

@@ -17,12 +17,13 @@ from collections import defaultdict
 from typing import Any
 
 import jax
-from jax.sharding import NamedSharding
+from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.offload.gradient import differentiate_by_blocks
 from diamond.compiler.offload.layers import count_updated_values
 from diamond.compiler.offload.turns import HOST, Stop, Turns
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
+from diamond.compiler.parallelism.population import copy_member
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step import member_step
@@ -103,6 +104,25 @@ class OffloadedLowering(Lowering):
             return restore_dims(state), self._list_updates
 
         return Turns(start, (self.arrays,), self.shardings, context.mesh, "start")
+
+    def make_copy_turns(self, average: Params | None) -> Turns:
+        """Returns a population's `copy_member` in turns, for `(state, average)`.
+
+        Both lack their frozen parameters. `average` has the shapes of the parameters'
+        running average, if there is one.
+        """
+        context, axis = self._context, self._context.plan.axes[0]
+
+        def copy(*arguments: Any) -> Any:
+            return copy_member(axis, *arguments), lambda x: self._list_updates(*x)
+
+        trained = context.frozen.omit(self.arrays), average
+        whole = context.make_shardings(PartitionSpec())
+        source = jax.ShapeDtypeStruct((), "int32", sharding=whole)
+        targets = jax.ShapeDtypeStruct((axis.size,), bool, sharding=whole)
+        shardings = jax.tree.map(lambda x: x.sharding, trained)
+        name = f"copy_{axis.name}"
+        return Turns(copy, (trained, source, targets), shardings, context.mesh, name)
 
     def make_step_turns(self, due: DueExchanges, batch: BatchShapes) -> Turns:
         """Returns `(state, frozen, batch) -> (state, metrics, metrics of the norm)`.

@@ -192,14 +192,21 @@ class Executables:
         if state.average is not None:
             average, shared = self.frozen.split(state.average)
         is_target = np.isin(range(self._context.plan.axes[0].size), targets)
-        arrays, average = self.member_copy(
+        arrays, average = self._run_copy(
             copy_shared((arrays, average)), np.int32(source), is_target
         )
         average = average and self.frozen.join(average, shared)
         return State(state.step, *self.frozen.join_state(arrays, frozen), average)
 
+    def compile_copy_parts(self) -> tuple[jax.stages.Compiled, ...]:
+        """Returns the executables that `copy_member` runs, with repetitions."""
+        return (self._member_copy,)
+
+    def _run_copy(self, trained: Any, source: Any, is_target: Any) -> Any:
+        return self._member_copy(trained, source, is_target)
+
     @cached_property
-    def member_copy(self) -> jax.stages.Compiled:
+    def _member_copy(self) -> jax.stages.Compiled:
         """The executable behind `copy_member`. What is frozen is equal, and stays."""
         context = self._context
         axis = context.plan.axes[0]

@@ -5,10 +5,11 @@ device. `OffloadedExecutables` runs the optimizer in turns. If the parameters ar
 the host too, `StreamedExecutables` also initializes and evaluates the model in turns.
 """
 
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import jax
+import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
@@ -159,6 +160,23 @@ class OffloadedExecutables(Executables):
         """Like the original, but what no exchange changes stays where it is."""
         started: StateArrays = self._offloaded.make_start_turns(exchanges)(arrays)
         return started
+
+    def compile_copy_parts(self) -> tuple[Any, ...]:
+        """Returns the executable of each turn of `copy_member`, with repetitions."""
+        return tuple(map(self._copy_turns.compile, self._copy_turns.turns))
+
+    def _run_copy(self, trained: Any, source: Any, is_target: Any) -> Any:
+        whole = self._context.make_shardings(PartitionSpec())
+        # Every process has the same ranks, so each fills its own devices.
+        place = partial(jax.make_array_from_process_local_data, whole)
+        return self._copy_turns(trained, place(np.asarray(source)), place(is_target))
+
+    @cached_property
+    def _copy_turns(self) -> Turns:
+        average = None
+        if self.average is not None:
+            average, _ = self.frozen.split(self.average.init_shapes(self.arrays.params))
+        return self._offloaded.make_copy_turns(average)
 
 
 def _init_in_turns(lowering: OffloadedLowering, *model: Any) -> Any:

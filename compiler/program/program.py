@@ -427,7 +427,7 @@ class Program:
         """
         steps = list_step_variants(self.plan)
         compiled = {due: self.executables.compile_step_parts(due) for due in steps}
-        copy = self.executables.member_copy if self.plan.copies else None
+        copy = self.executables.compile_copy_parts() if self.plan.copies else ()
         return certify(self.plan, compiled, self.executables.platform, copy)
 
 

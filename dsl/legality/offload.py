@@ -27,6 +27,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 # The other setting's place, its name with the reason, and a way out.
 Conflict = tuple[SchemePath, str, str]
 _KEEP = "use `offload = optimizer`"
+# Under these strategies, each block keeps arrays of its own.
+_BY_BLOCK = Zero, Tensor, Sequence, Expert, Ensemble, Population
 _NOT_BY_LAYER: dict[Any, str] = {
     Qsgd: "its random numbers depend on a value's place in the whole model",
     OneBit: "it encodes the momentum of all layers together",
@@ -63,8 +65,8 @@ def _iter_optimizer_conflicts(scheme: Scheme) -> Iterator[Conflict]:
     for block, _ in iter_phases(scheme, ParameterServer):
         reason = "`parameter_server`: its shards are flat, and have no layers"
         yield ("replicas", block.axis, "centralization"), reason, "use `zero`"
-    for axis, strategy in iter_strategies(scheme, Rows, Population):
-        reason = f"`{term_name(strategy)}`, which handles the state itself"
+    for axis, _ in iter_strategies(scheme, Rows):
+        reason = "`rows`, which handles the state itself"
         yield ("parallelism", axis.name), reason, "remove `offload`"
 
 
@@ -80,7 +82,7 @@ def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:
                 yield phase.path, f"`{phase.name}` over `{phase.axis}`: {why}", _KEEP
     for clause in scheme.parallelism:
         strategy, path = clause.strategy, ("parallelism", clause.axis)
-        if not isinstance(strategy, Zero | Tensor | Sequence | Expert | Ensemble):
+        if not isinstance(strategy, _BY_BLOCK):
             reason = f"`{term_name(strategy)}`: only separate blocks take turns"
             yield path, reason, _KEEP
         elif isinstance(strategy, Zero) and strategy != Zero(3, NoCompression()):

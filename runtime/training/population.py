@@ -18,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.offload.turns import DEVICE, move
 from diamond.compiler.step.varied_state import read_numbers
 from diamond.dsl.vocabulary import Population, Range, Scheme
 from diamond.dsl.vocabulary.evaluation import Best, is_lower_better
@@ -196,7 +197,7 @@ class Selection(Wrapper):
                 examples = {name: array[rows] for name, array in examples.items()}
             members = self.engine.core.evaluate_members(state, examples)
             # Moments can overflow before the weights do.
-            finite = gather_to_host(_are_finite(self.engine.stack_optimizers(state)))
+            finite = _are_finite(self.engine.stack_optimizers(state))
             for metrics, is_finite in zip(members, finite, strict=True):
                 if not (is_finite and math.isfinite(metrics["loss"])):
                     metrics[self._config.metric] = math.nan
@@ -259,11 +260,19 @@ class Selection(Wrapper):
         ]
 
 
-@jax.jit
-def _are_finite(stacked: Any) -> jax.Array:
+def _are_finite(stacked: Any) -> Any:
     """Returns whether each member's part of arrays `[members, ...]` is finite."""
-    leaves = jax.tree.leaves(stacked)
-    return jnp.stack([jnp.isfinite(x).all(range(1, x.ndim)) for x in leaves]).all(0)
+    flags = []
+    # Arrays in host memory may not fit the device together, so they come one by one.
+    for x in jax.tree.leaves(stacked):
+        near = move(x, DEVICE) if isinstance(x, jax.Array) else x
+        flags.append(_reduce_finite(near).block_until_ready())
+    return np.all(gather_to_host(flags), axis=0)
+
+
+@jax.jit
+def _reduce_finite(x: jax.Array) -> jax.Array:
+    return jnp.isfinite(x).all(range(1, x.ndim))
 
 
 def _list_local_shards(array: Any) -> list[tuple[slice, np.ndarray]]:

@@ -232,7 +232,7 @@ DRAWS = (
     # These have the pairs, formats and counts that `tests/test_schemes.py` would miss.
     *(("gated = true", seed) for seed in (4, 5, 7, 24)),
     ("base", 18),
-    ("offload = parameters", 13),
+    ("offload = parameters", 7),
     ("pipeline", 4),
 )
 # These are drawn with `is_hosted`, and also train with a host for each stage.

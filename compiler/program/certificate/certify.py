@@ -126,7 +126,7 @@ def certify(
     plan: Plan,
     programs: Mapping[DueExchanges, Sequence[Compiled]],
     platform: str = "cpu",
-    member_copy: Compiled | None = None,
+    member_copy: Sequence[Compiled] = (),
 ) -> Certificate:
     """Compares the collectives of compiled steps with the plan's messages.
 
@@ -135,7 +135,7 @@ def certify(
         programs: The executables of each distinct step, keyed by
             the `(exchange name, pattern index)` pairs that are due at that step.
         platform: That of the devices which the steps were compiled for.
-        member_copy: The executable that sends one of `plan.copies`, if there are any.
+        member_copy: The executables that send one of `plan.copies`, if there are any.
 
     Raises:
         CertificateError: If a collective's opcode, axis, dtype, size or source-target
@@ -173,11 +173,11 @@ def certify(
 
     # Steps may share executables, which are counted once.
     executables = set(itertools.chain(*programs.values()))
-    if member_copy is not None:
-        executables.add(member_copy)
+    if member_copy:
+        executables.update(member_copy)
         axis = plan.axes[0]
         planned = [Transfer(name_strategy_scope(axis), axis.name, plan.copies[0])]
-        explicit, _ = _read_step(plan, [member_copy])
+        explicit, _ = _read_step(plan, member_copy)
         _check_step(planned, list(iter_compiled(explicit)), explicit)
         for channel, num_elements in count_elements(planned).items():
             name = f"{channel.exchange}, each copy"

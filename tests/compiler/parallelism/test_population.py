@@ -61,6 +61,15 @@ CASES: dict[str, tuple[tuple[tuple[str, int, Any], ...], dict[str, Any]]] = {
     "queued": ((("site", 2, {"consistency": QUEUED}),), {}),
     "statistics": ((("site", 2, {}),), {"model": NORMED}),
     "zero": ((("site", 2, DILOCO), ("host", 2, Zero(2, FEEDBACK))), {"average": Ema()}),
+    "offloaded": ((("site", 2, DILOCO),), {"offload": "optimizer", "average": Ema()}),
+    "streamed": (
+        (("site", 2, DILOCO),),
+        {"model": DEEP, "offload": "parameters", "average": Ema()},
+    ),
+    "streamed lora": (
+        (("host", 2, Zero(3)),),
+        {"model": DEEP, "offload": "parameters", "adapt": Lora(2)},
+    ),
     "tensor": ((("chip", 2, Tensor()),), {}),
     "pipeline": ((("host", 2, Pipeline(microbatches=2)),), {"model": DEEP}),
     "lora": (
@@ -151,6 +160,16 @@ def test_the_plan_counts_the_copies_and_the_certificate_holds_it_to_that() -> No
     program.plan = dataclasses.replace(plan, copies=(fewer,))
     with pytest.raises(CertificateError, match=r"member\.population"):
         program.certify()
+
+
+def test_offloaded_state_is_copied_one_layer_at_a_time() -> None:
+    program, _, _ = _build(precision="fp32", offload="optimizer")
+    state = program.init(jax.random.key(0))
+    kinds = [x.sharding.memory_kind for x in jax.tree.leaves(state.arrays)]
+    copied = program.copy_member(state, 1, [0])
+    assert "pinned_host" in kinds
+    assert [x.sharding.memory_kind for x in jax.tree.leaves(copied.arrays)] == kinds
+    assert len(program.executables.compile_copy_parts()) > len(copied.params)
 
 
 def test_replicas_are_no_members_to_copy() -> None:
