@@ -29,7 +29,6 @@ WORKS = Cell("works")
 ABSENT = Cell("absent")
 _USE_MESH = "remove it, or use the mesh engine"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
-_UNKNOWN_COST = Cell("not yet", "its cost in steps is unknown", "add it after planning")
 _NO_ACTORS = Cell("never", "its processes form one program", "add --engine actors")
 _NO_MESH = Cell("never", "the members form no mesh of processes", _USE_MESH)
 _NO_SITES = Cell(
@@ -73,7 +72,6 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
         ),
         "actors server stages serve served_stages": _ONE_MODEL,
         "compare_to": Cell("not yet", "it selects by the data that would measure it"),
-        "plan": Cell("not yet", "its cost in steps is unknown", "plan one member"),
         "sweep": Cell("never", "it searches `vary` itself, within one run"),
     },
     Need.ENSEMBLE: {"actors server stages serve served_stages": _ONE_MODEL},
@@ -88,13 +86,14 @@ SUPPORT: dict[Need | Option, dict[str, Cell]] = {
             "use `offload = optimizer`",
         ),
     },
-    Need.BY_RATE: {"server": ABSENT, "plan": _UNKNOWN_COST},
+    Need.BY_RATE: {"server": ABSENT},
     Need.BY_LOSS: {
         "actors server stages serve served_stages": Cell(
             "not yet", "rounds are planned ahead", "use `by_rate`"
         ),
-        "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
-        "plan": _UNKNOWN_COST,
+        "compare_to plan": Cell(
+            "not yet", "a plan only bounds its bytes", "use `by_rate`"
+        ),
     },
     Need.POLICY: {"actors server stages": _NO_SITES, "served_stages": _UNPROTECTED},
     Need.KEY: {

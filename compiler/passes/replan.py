@@ -14,7 +14,7 @@ from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan
 from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Rows, Scheme
-from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period, iter_strategies
 from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 
 
@@ -27,8 +27,10 @@ def make_layout_key(scheme: Scheme) -> Hashable:
         if isinstance(block.centralization, ParameterServer)
     )
     rows = [find_row_exchanges(scheme) for _ in iter_strategies(scheme, Rows)]
-    train = scheme.train
-    return make_mesh_axes(scheme), servers, repr(rows), train.remat, train.accumulate
+    # The course of an adaptive period comes from the traced optimizer's learning rate.
+    rule = find_adaptive_period(scheme)
+    train = scheme.train.remat, scheme.train.accumulate
+    return make_mesh_axes(scheme), servers, repr(rows), rule, *train
 
 
 def make_message_key(scheme: Scheme) -> Hashable:
@@ -79,5 +81,9 @@ def retime_exchanges(
 
 
 def _take_agreements(plan: Plan, scheme: Scheme) -> Plan:
-    agreements = begin_plan(scheme, plan.batch).agreements
+    courses = {(x.axis, x.rule_start): x.course for x in plan.agreements}
+    agreements = tuple(
+        replace(x, course=courses.get((x.axis, x.rule_start), ()))
+        for x in begin_plan(scheme, plan.batch).agreements
+    )
     return replace(plan, agreements=agreements, exchanges=(), memory=(), equations=())

@@ -23,7 +23,7 @@ from diamond.compiler.islands.stages.timing import (
 )
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
-from diamond.compiler.plan import Plan
+from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
     add_work_and_activations,
@@ -40,6 +40,7 @@ from diamond.dsl.vocabulary.queries.site_hardware import (
     list_stage_devices,
     scale_link,
 )
+from diamond.dsl.vocabulary.queries.traits import list_periods
 from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.assembly.whole_run import (
@@ -398,9 +399,15 @@ def count_steps(plan: Plan, penalty: Penalty | None) -> int:
     rounds = [x for x in plan.exchanges if x.subject == "parameters"]
     if not rounds:
         return steps
-    last = max(rounds, key=lambda exchange: (exchange.every, exchange.offset))
-    first_end = last.agreement.rule_start + last.offset + last.delay + 1
-    return steps + (first_end - steps) % last.every
+    last = max(rounds, key=lambda x: (_find_longest_period(x), x.offset))
+    period = _find_longest_period(last)
+    # A longer period keeps only the last of the rounds that it spans.
+    first_round = last.agreement.rule_start + last.offset + period - last.every
+    return steps + (first_round + last.delay + 1 - steps) % period
+
+
+def _find_longest_period(exchange: Exchange) -> int:
+    return max(exchange.every, *list_periods(exchange.agreement.consistency))
 
 
 def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:

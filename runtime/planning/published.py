@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from diamond.dsl import vocabulary as terms
 from diamond.dsl.vocabulary import Local, Nesterov, Replicas, Scheme, TileTopK
+from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.runtime.planning import priors
 from diamond.runtime.planning.priors import EXACT, Penalty
 from diamond.runtime.planning.priors_table import LEAST_EXCESS, MAX_RATIO
@@ -86,7 +87,9 @@ def is_small(scheme: Scheme, num_parameters: int) -> bool:
 def scale_penalty(small: Penalty, scheme: Scheme, num_parameters: int) -> Penalty:
     """Returns the penalty of a run, given the one that a tiny model has."""
     penalty = small
-    if not is_small(scheme, num_parameters):
+    # The trials have a constant learning rate, under which no period would adapt.
+    adapts = find_adaptive_period(scheme) is not None
+    if adapts or not is_small(scheme, num_parameters):
         penalty, rest = EXACT, small
         for members, block in priors.iter_lossy_exchanges(scheme):
             if setup := _find_setup(scheme, block, num_parameters, members):
@@ -106,7 +109,8 @@ def scale_penalty(small: Penalty, scheme: Scheme, num_parameters: int) -> Penalt
             rules = (x.consistency for _, x in priors.iter_lossy_exchanges(scheme))
             doublings = sum(math.log2(x.every) for x in rules if isinstance(x, Local))
             guess *= math.exp(PER_DOUBLED_PERIOD * doublings)
-            penalty = _add_unknown(penalty, "for such messages at this size", guess)
+            what = "a period that adapts" if adapts else "such messages at this size"
+            penalty = _add_unknown(penalty, f"for {what}", guess)
     if getattr(scheme.model, "boundary", None):
         # All candidates have the same bottleneck, so it plays no part in the ranking.
         return _add_unknown(penalty, "against the model without a bottleneck", 1.0)

@@ -58,6 +58,20 @@ def find_command(text, name):
     return shlex.split(line)[1:]
 
 
+def test_a_population_is_planned_and_keeps_its_ranges(call, file):
+    text = FILE.replace("mesh {", "mesh { member = 3;")
+    text = text.replace("  device", "  link member = 1 Gbit/s, 1 ms\n  device")
+    text += "parallelism { population(every = 64) over member }\n"
+    file.write_text(text + "vary { train.optimizer.lr = 1e-4 .. 0.1 log }\n")
+    report = ask(call, file, "--write")
+    assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}
+    first = report["ranking"][0]
+    assert first["step"]["wire"]["member"] > 0
+    assert first["money"] == pytest.approx(first["seconds"] / 3600 * 2 * 6)
+    assert "train.optimizer.lr = 1e-4 .. 0.1 log" in file.read_text()
+    assert call("check", file)[0] == 0
+
+
 def test_a_thin_link_gets_rare_small_messages(call, file):
     report = ask(call, file)
     assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}

@@ -14,7 +14,12 @@ from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.measures import choose_engine
 from diamond.runtime.planning import decisions
-from diamond.runtime.planning.candidates import Candidate, Pricer, Rejection
+from diamond.runtime.planning.candidates import (
+    Candidate,
+    Pricer,
+    Rejection,
+    count_steps,
+)
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.planner import search_file
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
@@ -52,6 +57,22 @@ def test_derived_plans_equal_those_traced_anew():
         candidate = pricer.price({"replicas.site.consistency": rule})
         traced = open_session(candidate.scheme, Path(), engine=None).plan
         assert replace(candidate.plan, work=None) == traced, rule
+
+
+def test_a_period_that_follows_the_rate_is_priced_with_its_course():
+    text = MLP.replace("0.001", "cosine(peak = 0.01)").replace("3 epochs", "61")
+    rule = "local(every = auto, adaptive = by_rate(longer = [12]))"
+    text += f"replicas over site {{ consistency = {rule}; compression = auto }}\n"
+    pricer = Pricer(Source("a", text + "replicas over chip { }"), (), Path(), A100)
+    paths = "replicas.site.consistency.every", "replicas.site.compression"
+    for values in (("3", "none"), ("3", "int8"), ("2", "int8")):
+        candidate = pricer.price(dict(zip(paths, values, strict=True)))
+        traced = open_session(candidate.scheme, Path(), engine=None).plan
+        assert len(traced.adaptive_agreement.course) == 2
+        assert replace(candidate.plan, work=None) == traced, values
+        # No trial has such a rule, so the run is only extended to its next round.
+        assert not candidate.penalty.is_known
+        assert count_steps(candidate.plan, candidate.penalty) == 72
 
 
 def test_cpu_devices_that_share_a_process_are_no_actors():
