@@ -20,7 +20,8 @@ from diamond.runtime.storage.untrusted_json import check_type, parse_json
 # default. Version 2 needs none either: version 3 only adds the record of a pipeline
 # whose stages are sites, in which site 0 alone has a summary of its data, the field
 # `hosts` for the replicas of such a pipeline, the fields `archived` and `origin`, and
-# the key `mark` in each entry of `changes`. Version 4 adds the field `former`.
+# the key `mark` in each entry of `changes`. Version 4 adds the fields `former` and
+# `addresses`.
 VERSION = 4
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"

@@ -33,7 +33,8 @@ WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
     "--address",
     metavar="HOST:PORT",
     help="Where the site finds the coordinator, such as a public name or a tunnel; by "
-    "default, the address that `serve` listens on.",
+    "default, the address last given for this site, or else the one that `serve` "
+    "listens on.",
 )
 @click.option("--name", help="What messages and `status` call the site from now on.")
 @click.option(
@@ -61,6 +62,7 @@ def invite(
 
     require_extra()
     from diamond.runtime.federation.network.addresses import parse_address
+    from diamond.runtime.federation.network.authority import Authority
     from diamond.runtime.federation.network.invitation import read_invitation
 
     if address is not None:
@@ -75,12 +77,16 @@ def invite(
         f"connects to {target}"
     )
     print_note(time.strftime("it expires on %Y-%m-%d %H:%M UTC", time.gmtime(expires)))
-    if address is None and target.is_loopback:
+    if address is not None:
+        return
+    if Authority.open(run).has_address(site):
+        print_note("that address was last given for this site; --address changes it")
+    elif target.is_loopback:
         print_note(
             "only this machine can reach that address; for others, serve with "
             f"`--listen 0.0.0.0:{target.port}`, or name a tunnel with --address"
         )
-    elif address is None:
+    else:
         print_note("if the site knows this machine by another name, add --address")
 
 

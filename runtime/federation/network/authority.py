@@ -2,7 +2,8 @@
 
     authority.key   the random seed of the run's two signing keys
     sites.json      the scheme's name, the default address, and for each site its name,
-                    its certificate and the digests of its invitations
+                    its certificate, the digests of its invitations, and any address
+                    that they name instead of the default
 
 One signing key signs the certificates, and the other lets a new site pass the TLS
 handshake in order to enrol (see `certificates.py`).
@@ -79,7 +80,9 @@ class _List:
     num_sites: int
     address: str
     sites: dict[int, _Site] = field(default_factory=dict)
+    # These two are not in `_Site`, because they outlast a revocation.
     names: dict[int, str] = field(default_factory=dict)
+    addresses: dict[int, str] = field(default_factory=dict)
 
 
 class Authority:
@@ -131,6 +134,7 @@ class Authority:
                 if not is_new:
                     former = authority._read()
                     listing.sites, listing.names = former.sites, former.names
+                    listing.addresses = former.addresses
                 authority._write(listing)
         return authority
 
@@ -159,6 +163,10 @@ class Authority:
         """Returns a site's number with its name."""
         return label_sites(self._folder.parent, site)
 
+    def has_address(self, site: int) -> bool:
+        """Returns whether `invite` has ever been given an address for a site."""
+        return site in self._read().addresses
+
     def record_port(self, port: int) -> None:
         """Puts `port` into the default address of invitations, if that has port 0."""
         with self._editing() as listing:
@@ -176,10 +184,13 @@ class Authority:
 
         The site's present certificate stays valid until the invitation is used. If
         `expires` is not 0, the invitation must be used before that time, in seconds
-        since 1970. Without `name`, the site keeps the name that it has.
+        since 1970. Without `name` or `address`, the site keeps the one that it was last
+        given. Sites do not share an address, since each may have a tunnel of its own.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         with self._editing() as listing:
+            if address is None:
+                address = listing.addresses.get(site)
             target = parse_address(listing.address if address is None else address)
             if address is None and not target.port:
                 raise NotServedError("`diamondc serve` has not opened its port yet")
@@ -189,6 +200,8 @@ class Authority:
                     "of this machine as the site sees it, and the port"
                 )
             _check_index(site, listing)
+            if address is not None:
+                listing.addresses[site] = str(target)
             if name is not None:
                 listing.names[site] = _check_name(name.strip(), site, listing)
             entry = listing.sites.setdefault(site, _Site())
@@ -310,6 +323,8 @@ class Authority:
                     check_type(type(getattr(_Site(), key)), value)
             for site, name in check_type(dict, fields.get("names", {})).items():
                 listing.names[int(site)] = check_type(str, name)
+            for site, address in check_type(dict, fields.get("addresses", {})).items():
+                listing.addresses[int(site)] = check_type(str, address)
         return listing
 
     def _write(self, listing: _List) -> None:
