@@ -8,11 +8,12 @@ enters through `start.main`, which sets up SIGINT and then calls `main` below.
 
 import keyword
 import sys
+from contextlib import nullcontext
 from importlib import import_module
 
 import click
 
-from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports, skip_collection
 from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_write_errors, print_note
 from diamond.runtime.cli.tracebacks import capture_tracebacks
@@ -33,6 +34,10 @@ TASKS = {
     "Compare and tune schemes": ("compare", "sweep"),
     "Other tools": ("cache", "cite", "compile", "lsp", "replay"),
 }
+
+# These commands trace a model, print and exit. Most of what they create lives until
+# then, so the garbage collector would scan it in vain.
+_SHORT_COMMANDS = frozenset({"explain"})
 
 # A line containing only `\b` stops click from rewrapping the next paragraph.
 EPILOG = """\b
@@ -121,7 +126,9 @@ def main() -> None:
         allow_cache(print_note)
     redirect_warnings(print_note)
     tracebacks = capture_tracebacks()
-    exit_code = run_guarded(diamondc, sys.argv[1:], tracebacks)
+    is_short = not _SHORT_COMMANDS.isdisjoint(sys.argv[1:2])
+    with skip_collection() if is_short else nullcontext():
+        exit_code = run_guarded(diamondc, sys.argv[1:], tracebacks)
     if tracebacks and not exit_code:  # A failure has already been reported.
         print_note("".join(tracebacks))
     # Only multi-process runs import `join`. If such a run fails, a normal exit would

@@ -3,7 +3,7 @@
 Importing JAX and its dependencies creates many objects that live until the process
 exits. Python's cyclic collector scans them repeatedly during the imports and again at
 shutdown, which took about a third of a run's startup time. The CLI therefore wraps its
-large imports in `freeze_imports`.
+large imports in `freeze_imports`, and all of a short command in `skip_collection`.
 """
 
 import contextlib
@@ -19,8 +19,7 @@ def freeze_imports() -> Iterator[None]:
     """Disables the collector in the block, then calls `gc.freeze`.
 
     Freezing exempts every object that exists at that point from future collections, so
-    the block should contain only imports, or be the last work of a short command.
-    Blocks may be nested.
+    the block should contain only imports. Blocks may be nested.
     """
     num_modules = len(sys.modules)
     with pause_collector():
@@ -30,3 +29,17 @@ def freeze_imports() -> Iterator[None]:
             # If all imports were cached, freezing would only leak existing garbage.
             if len(sys.modules) > num_modules:
                 gc.freeze()
+
+
+@contextlib.contextmanager
+def skip_collection() -> Iterator[None]:
+    """Never collects what a block creates, so the process must exit after it.
+
+    A mere pause would not do, since the collector would scan all new objects when it
+    resumes, and again at shutdown.
+    """
+    with pause_collector():
+        try:
+            yield
+        finally:
+            gc.freeze()

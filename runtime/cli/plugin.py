@@ -31,8 +31,8 @@ def import_plugins(files: tuple[str, ...]) -> None:
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
             raise SetupError(f"--plugin {file} is not a Python file")
-        # User code may leave unflushed files open. Undo `freeze_imports` at exit, so
-        # that their finalizers run.
+        # User code may leave unflushed files open. Undo `gc.freeze` at exit, so that
+        # their finalizers run.
         atexit.register(gc.unfreeze)
         # Let the plugin import its sibling modules, as `python FILE` would.
         sys.path.insert(0, str(path.resolve().parent))

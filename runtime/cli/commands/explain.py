@@ -83,8 +83,6 @@ if TYPE_CHECKING:
 @site_data
 @plugins
 @options.output_format
-# The collector would otherwise scan all traces just before the process exits.
-@freeze_imports()
 def explain(
     file: str,
     certify: bool,
