@@ -1,5 +1,6 @@
 """What the README and the pages behind it show is what a user sees."""
 
+import json
 import operator
 import re
 import shlex
@@ -16,6 +17,7 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
+from tests.helpers.chats import make_turns, write_tokenizer
 from tests.helpers.launching import environment
 
 README = Path("README.md").read_text(encoding="utf-8")
@@ -53,6 +55,24 @@ def test_the_scheme_has_the_settings_whose_memory_was_compiled() -> None:
         *("train.adapt", "train.precision", "train.remat"),
     )
     assert select(shown) == select(compiled)
+
+
+@pytest.mark.slow
+def test_the_time_and_the_traffic_are_those_that_explain_prints(tmp_path: Path) -> None:
+    write_tokenizer(base := tmp_path / "llama")
+    (base / "config.json").write_text(json.dumps(small_cards.make_config("70B")))
+    chats = (make_turns(f"Question {x}?", "An answer. " * 40) for x in range(1000))
+    lines = (json.dumps({"messages": turns}) for turns in chats)
+    (tmp_path / "chats.jsonl").write_text("\n".join(lines))
+    (scheme := tmp_path / "crew.diamond").write_text(_block("scheme crew"))
+    words = [sys.executable, "-m", "diamond.runtime.cli", "explain", str(scheme)]
+    printed = subprocess.check_output(words, env=environment(), text=True)
+    assert printed.count("fits on rtx4090") == 3 and "barely" not in printed
+    [hours] = re.findall(r"the whole run +(\S+) h", printed)
+    [uploaded] = re.findall(r"the coordinator receives about (\S+) GiB", printed)
+    text = " ".join(README.split())
+    assert f"estimates {float(hours):.0f} hours" in text
+    assert f"upload {round(float(uploaded), -1):.0f} GiB" in text
 
 
 def test_planning_shows_the_example() -> None:
