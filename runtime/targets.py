@@ -16,6 +16,7 @@ import jax
 from jax.experimental import topologies
 
 from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.memory import fits_barely
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.footprints import HeldOut
@@ -43,6 +44,7 @@ from diamond.runtime.system.extras import format_extra_command
 
 GPUS_PER_HOST = 8
 MAX_SLICE = 256  # chips in a pod of v5e or v6e
+BARELY = ", but only barely"  # This ends a verdict if `fits_barely`.
 # The TPU compiler's complaint if a group's size does not divide that of the slice.
 _PARTIAL_SLICE = "total_device_count % num_participants_per_group"
 # A core's shared memory in KiB, its threads and its units for fp32, by the compute
@@ -221,17 +223,23 @@ def describe_fit(
         'does not fit on v5e: 20 GiB of 15.8 GiB per device (estimated)'
     """
     if isinstance(name, Machine):
-        device, usable, name = None, name.memory, "this machine"
+        device, usable, platform = None, name.memory, name.platform
+        name = "this machine"
     else:
         device, usable = find_accelerator(name), count_usable_bytes(name)
+        platform = device.platform
+    is_compiled = method.startswith("compiled")
+    is_close = fits_barely(num_bytes, usable, platform, is_compiled)
     verdict = "fits" if is_whole else "may fit"
     if num_bytes > usable:
         verdict = "does not fit"
     sizes = f"{format_bytes(num_bytes)} of {format_bytes(usable)}"
-    lines = [f"{verdict} on {name}: {sizes} per device ({method})"]
+    lines = [f"{verdict} on {name}: {sizes} per device ({method}){BARELY * is_close}"]
     if not is_whole:
         lines.append("  that is without the activations, which only `--certify` counts")
-    if num_bytes > usable:
+    if is_close:
+        lines.append(f"  {describe_risk(platform, is_compiled)}")
+    if is_close or num_bytes > usable:
         savings = describe_savings("none", may_quantize=True, is_stage=False)
         lines += [f"  {savings}", f"  or else {OUT_OF_MEMORY_ADVICE}"]
     if device and device.platform == "gpu":
@@ -244,6 +252,14 @@ def describe_fit(
                 f"you set {GPU_SHARE_ENV}={share}"
             )
     return "\n".join(lines)
+
+
+def describe_risk(platform: str, is_compiled: bool) -> str:
+    """Says why a run that fits only barely may fail."""
+    reasons = [] if is_compiled else ["the estimate can be low"]
+    if platform == "gpu":
+        reasons.append("cuDNN takes up to 2 GiB more")
+    return f"memory may run out, since {' and '.join(reasons)}"
 
 
 def describe_mismatch(name: Device, devices: Iterable[jax.Device]) -> str | None:

@@ -45,6 +45,7 @@ class Answer(NamedTuple):
         verdicts: The lines that say whether it fits.
         runs: The whole run at each tariff.
         busy: For each device and link, the seconds of a step for which it is busy.
+        caveats: The lines that say what the price of this way to run leaves out.
     """
 
     scheme: Scheme
@@ -52,6 +53,7 @@ class Answer(NamedTuple):
     verdicts: Sequence[str]
     runs: Sequence[WholeRun]
     busy: dict[str, float]
+    caveats: Sequence[str] = ()
 
     @property
     def pace(self) -> str:
@@ -64,7 +66,8 @@ class Answer(NamedTuple):
         data = whole._asdict() | whole.run._asdict() | {"pace": self.pace}
         if math.isinf(whole.run.seconds):
             data |= dict.fromkeys(["seconds", "money", "parts"])
-        return {k: x for k, x in data.items() if k not in ("run", "step", "links")}
+        internal = "run", "step", "links", "copies"
+        return {k: x for k, x in data.items() if k not in internal}
 
     def describe(self) -> str:
         """Returns the section."""
@@ -87,10 +90,17 @@ class Answer(NamedTuple):
         if whole.coordinator:
             sent, received, memory, disk = map(format_bytes, whole.coordinator.values())
             yield f"the coordinator receives about {received}, and sends {sent}"
+            copied, period = whole.copies
+            if copied:
+                yield (
+                    f"it receives {format_bytes(copied)} of that as copies, one every "
+                    f"{format_seconds(period)} without `serve --copy-every`"
+                )
             yield f"it needs about {memory} of memory, and {disk} of disk"
             room = format_bytes(max(whole.site_disk_bytes))
             yield f"a site needs up to {room} of disk"
         if seconds := whole.start_seconds:
             base = f"up to {format_bytes(whole.start_bytes)} of weights"
             yield f"beforehand, a site downloads {base}, in {format_seconds(seconds)}"
+        yield from self.caveats
         yield "these are estimates, without loading and compiling"

@@ -13,13 +13,13 @@ import jax
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
+from diamond.compiler.cost.memory import fits_barely
 from diamond.compiler.islands.stages.cut import cut_model
 from diamond.compiler.islands.stages.estimates import StageEstimate, StageEstimator
 from diamond.compiler.islands.stages.timing import (
     PipelineTime,
     count_upload_bytes,
     estimate_pipeline_time,
-    price_stage_runs,
 )
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.diagnostics.wording import (
@@ -40,11 +40,17 @@ from diamond.runtime import targets
 from diamond.runtime.assembly.answer import Answer, are_apart
 from diamond.runtime.assembly.explanation import describe_data
 from diamond.runtime.assembly.session import open_joined_session
-from diamond.runtime.assembly.whole_run import DataSizes, measure_data, price_whole_run
+from diamond.runtime.assembly.whole_run import (
+    DataSizes,
+    measure_data,
+    price_stage_runs,
+    price_whole_run,
+)
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import describe_savings, wrap_value_errors
 
 DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
+_INTERRUPTION = "an interruption is assumed to stop all sites, and to destroy no disk"
 
 
 class StageReport(NamedTuple):
@@ -120,7 +126,7 @@ class StageReport(NamedTuple):
         hosted, step, plan = self.hosted, self.time.step, self.stages[0].plan
         runs = [
             price_whole_run(hosted.scheme, plan, run, self.data, self.stages)
-            for run in price_stage_runs(hosted, step, plan.steps)
+            for run in price_stage_runs(hosted, self.stages, step, plan.steps)
         ]
         busy = dict(runs[0].links)
         for stage, idle in enumerate(self.time.idle_shares):
@@ -129,7 +135,9 @@ class StageReport(NamedTuple):
         latency = find_slowest_rates(find_link(hosted.scheme, hosted.axis.name)).latency
         busy["latency"] = 4 * (hosted.axis.size - 1) * latency
         title = f"with a host for each stage (`serve --hosts {hosted.num_hosts}`)"
-        return Answer(hosted.scheme, title, [*self._describe_sites()], runs, busy)
+        verdicts = [*self._describe_sites()]
+        caveats = [_INTERRUPTION] if hosted.scheme.interruptions else []
+        return Answer(hosted.scheme, title, verdicts, runs, busy, caveats)
 
     def describe(self, has_verdicts: bool = True) -> str:
         """Returns the section on the stages. It needs no verdicts after `answer`."""
@@ -164,11 +172,20 @@ class StageReport(NamedTuple):
         )
 
     def _describe_sites(self) -> Iterator[str]:
+        if self.machine is None:
+            return
+        platform, needs_advice = self.machine.platform, False
         for index, site in enumerate(self.list_sites()):
             verdict = "fits" if site["fits"] else "does not fit"
-            needed = format_bytes(self.stages[index % len(self.stages)].peak_bytes)
-            usable = format_bytes(site["usable_bytes"])
-            yield f"site {index} {verdict} on {site['device']}: {needed} of {usable}"
+            needed = self.stages[index % len(self.stages)].peak_bytes
+            usable = site["usable_bytes"]
+            sizes = f"{format_bytes(needed)} of {format_bytes(usable)}"
+            if fits_barely(needed, usable, platform, self.is_compiled):
+                sizes, needs_advice = sizes + targets.BARELY, True
+            yield f"site {index} {verdict} on {site['device']}: {sizes}"
+        if needs_advice:
+            yield f"  {targets.describe_risk(platform, self.is_compiled)}"
+            yield f"  {advise_on_memory(self.hosted.scheme)}"
 
     def _time_direct(self, machine: Machine) -> float:
         """Returns the seconds of a step whose stages send straight to each other."""

@@ -10,11 +10,14 @@ site, and a last one for the coordinator.
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.compiler.cost.money import RunCost
+from diamond.compiler.cost.goodput import compute_goodput
+from diamond.compiler.cost.money import RunCost, price_tariffs
+from diamond.compiler.cost.step_time import StepTime
 from diamond.compiler.islands.stages import timing
 from diamond.compiler.islands.stages.estimates import StageEstimate
 from diamond.compiler.plan import Plan
@@ -53,7 +56,7 @@ class DataSizes(NamedTuple):
 
 
 class WholeRun(NamedTuple):
-    """The price of a run. The field names are keys of JSON output.
+    """The price of a run. Most field names are keys of JSON output.
 
     Attributes:
         run: The cost of the steps, but with the seconds and the money of all `parts`.
@@ -66,6 +69,8 @@ class WholeRun(NamedTuple):
         site_disk_bytes: The room that each site needs.
         start_bytes: The most that a site downloads of a pretrained model.
         start_seconds: The time of the slowest such download, which is not in `parts`.
+        copies: The bytes of all copies of the stages, and the seconds from the start of
+            one to that of the next, if `serve` has no `--copy-every`.
     """
 
     run: RunCost
@@ -76,6 +81,7 @@ class WholeRun(NamedTuple):
     site_disk_bytes: Sequence[float] = ()
     start_bytes: float = 0.0
     start_seconds: float = 0.0
+    copies: tuple[float, float] = 0.0, 0.0
 
     @property
     def to_the_loss(self) -> RunCost:
@@ -90,6 +96,27 @@ def measure_data(session: Session) -> DataSizes:
     size = timing.count_message_bytes(batch)
     has_base = session.scheme.train.pretrained or session.task.load_weights
     return DataSizes(count_held_out(session.data), size, bool(has_base))
+
+
+def price_stage_runs(
+    hosted: HostedPipeline,
+    stages: Sequence[StageEstimate],
+    step: StepTime,
+    steps: int,
+) -> list[RunCost]:
+    """Returns the cost of so many steps of served stages, at each tariff."""
+    scheme = hosted.scheme
+    every, _ = _plan_saves(scheme, stages, step.seconds)
+    # The loss of any stage returns all to the last checkpoint, as that of a host does
+    # on one mesh.
+    hosts = replace(
+        scheme,
+        mesh=(Axis(hosted.axis.name, hosted.num_hosts),),
+        train=replace(scheme.train, checkpoint=every),
+    )
+    goodput = compute_goodput(hosts, step.seconds, "mesh")
+    num_devices = hosted.num_hosts * hosted.num_host_devices
+    return price_tariffs(scheme, "actors", step, goodput, steps, num_devices)
 
 
 def price_whole_run(
@@ -123,6 +150,17 @@ def _stretch(run: RunCost, seconds: float) -> RunCost:
     if run.money and math.isfinite(seconds):
         run = run._replace(money=run.money * seconds / run.seconds)
     return run._replace(seconds=seconds)
+
+
+def _plan_saves(
+    scheme: Scheme, stages: Sequence[StageEstimate], step_seconds: float
+) -> tuple[int, float]:
+    """Returns the steps between the stages' checkpoints, and the seconds of each."""
+    held = (_count_held_bytes(stage.plan) for stage in stages)
+    pause = max(state for _, _, state, _ in held) / DISK_RATE
+    seconds = max(shares.SAVE_SECONDS, shares.TRAINING_PER_SAVE * pause)
+    timed = math.ceil(seconds / step_seconds)
+    return min(timed, scheme.train.checkpoint or timed), pause
 
 
 def _count_held_bytes(plan: Plan) -> tuple[float, float, float, float]:
@@ -221,7 +259,7 @@ class _Bill:
         supplies = (self._sites < size) | takes_mean
         others = FRAME_RATIO * self._trained * supplies * (self._sites >= size)
         count = self._evaluate_stages(others)
-        self._save_and_copy(busy)
+        copies = self._save_and_copy(busy)
         parcels = self._model * supplies
         self._send("end", _relay(FRAME_RATIO * parcels, 0))
         model, copy = self._model[:size].sum(), self._state[:size].sum()
@@ -236,7 +274,7 @@ class _Bill:
             2 * copy, parcels.sum() + model
         )
         disk += 0 if self._data.is_pretrained else self._frozen[:size].sum()
-        return self._finish(count, busy, memory, disk)
+        return self._finish(count, busy, memory, disk)._replace(copies=copies)
 
     def _evaluate_stages(self, parameters: Any) -> int:
         """Adds the evaluations, and returns how many examples each of them reads.
@@ -273,20 +311,23 @@ class _Bill:
             self._send("evaluations", sent_bytes)
         return count
 
-    def _save_and_copy(self, busy: ByLink) -> None:
-        """Adds the stages' pauses for checkpoints, and what copies take from steps."""
+    def _save_and_copy(self, busy: ByLink) -> tuple[float, float]:
+        """Adds the stages' pauses for checkpoints, and what copies take from steps.
+
+        Returns the `copies` of `WholeRun`.
+        """
         step, steps = max(self._run.step.seconds, busy.max()), self._plan.steps
-        pause = self._state.max() / DISK_RATE
-        timed = max(shares.SAVE_SECONDS, shares.TRAINING_PER_SAVE * pause)
-        every = min(math.ceil(timed / step), self._train.checkpoint or math.inf)
+        every, pause = _plan_saves(self._hosted.scheme, self._stages, step)
         self._parts["checkpoints"] = math.ceil(steps / every) * pause
         # From the first checkpoint on, one copy at a time fills the links' pauses.
         copy = _relay(FRAME_RATIO * self._state * (self._sites < len(self._plans)), 0)
         free = np.maximum(1 - busy / step, shares.COPY_SHARE)
         seconds = (self._time(copy) / free).max()
-        count = max(steps - every, 0) * step / max(seconds, every * step)
+        period = max(seconds, every * step)
+        count = max(steps - every, 0) * step / period
         self._parts["copies"] = shares.COPY_SHARE * count * seconds * (1 - free.min())
         self._carried += count * copy
+        return count * copy[1, -1], period
 
     def _exchange(self) -> tuple[ByLink, float]:
         """Adds the replicas' bytes. Returns a step's seconds, and a round's uploads."""

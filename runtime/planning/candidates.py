@@ -19,7 +19,6 @@ from diamond.compiler.cost.money import RunCost, estimate_runs, select_runs
 from diamond.compiler.islands.stages.estimates import StageEstimate
 from diamond.compiler.islands.stages.timing import (
     estimate_pipeline_time,
-    price_stage_runs,
 )
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
@@ -47,6 +46,7 @@ from diamond.runtime.assembly.whole_run import (
     DataSizes,
     WholeRun,
     measure_data,
+    price_stage_runs,
     price_whole_run,
 )
 from diamond.runtime.comparison.measures import refuse_engine
@@ -208,7 +208,7 @@ class Pricer:
         plan = _lengthen(candidate.plan, penalty)
         if hosted := candidate.hosted:
             step = estimate_pipeline_time(hosted, candidate.stages, self.machine).step
-            runs = price_stage_runs(hosted, step, plan.steps)
+            runs = price_stage_runs(hosted, candidate.stages, step, plan.steps)
         else:
             runs = estimate_runs(candidate.scheme, plan, self.machine, plan.steps)
         runs = select_runs(runs, plan, self.machine, self._engine)

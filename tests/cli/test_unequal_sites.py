@@ -125,6 +125,15 @@ def report(hardware, text=STAGES):
     return trace(text)._replace(hosted=hosted, time=time, machine=machine)
 
 
+def test_only_the_stage_that_fits_barely_is_warned_of():
+    close = report(f"device = [l4, {gpu('2 GiB', 100)}]")
+    roomy, full, risk, advice = close.answer().verdicts
+    assert "barely" not in roomy and full.endswith(", but only barely")
+    assert "cuDNN" in risk and "more `microbatches`" in advice
+    assert [row["fits"] for row in close.list_rows()] == [True, True]
+    assert len(report("device = l4").answer().verdicts) == 2
+
+
 def test_each_stage_has_its_own_link_speed_and_verdict():
     def wait(links):
         return report(f"device = l4; link stage = {links}").time.step.exposed["stage"]

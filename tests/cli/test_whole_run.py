@@ -2,6 +2,7 @@
 
 import functools
 import json
+import math
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from diamond.compiler.cost.step_time import StepTime
 from diamond.compiler.islands.stages.timing import estimate_pipeline_time
 from diamond.compiler.offload.sections import Sections
 from diamond.compiler.plan.transports import FRAME_RATIO
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly import explanation
@@ -92,6 +94,37 @@ def test_the_slowest_link_times_the_evaluations_and_the_end_of_stages():
     assert hub.runs[0].parts["end"] == approx(sum(sizes) / 1e3, rel=1e-3)
     assert answer("link site = 1 GB/s, 1 s").pace == "latency"
     assert answer("").pace.startswith("the device of stage")
+
+
+def answer_at_pace(seconds, hardware="", checkpoint=None):
+    scheme, _ = load_text(STAGES % hardware)
+    scheme = replace(scheme, train=replace(scheme.train, checkpoint=checkpoint))
+    time = trace().time._replace(step=StepTime(seconds, seconds, {}, {}, {}))
+    return trace()._replace(hosted=find_hosted_pipeline(scheme), time=time).answer()
+
+
+@pytest.mark.parametrize(
+    ("step", "checkpoint", "at_risk"),
+    [(25, None, 75), (25, 50, 75), (25, 2, 50), (200, None, 200)],
+)
+def test_interrupted_stages_return_to_their_last_timed_save(step, checkpoint, at_risk):
+    hardware = "interruptions = hosts(every = 3000 s, absence = 100 s)"
+    result = answer_at_pace(step, hardware, checkpoint)
+    # One of the three hosts fails every 1,000 seconds.
+    seconds = 100 * step / at_risk * math.expm1(at_risk / 1000) * (1000 + 100)
+    assert result.runs[0].parts["steps"] == approx(seconds)
+    assert "destroy no disk" in result.describe()
+
+
+def test_the_traffic_of_copies_is_stated_with_the_option_that_limits_it():
+    # Each step but the last is copied, with the two moments of AdamW.
+    size = 99 * FRAME_RATIO * 12 * sum(x.plan.num_parameters for x in trace().stages)
+    assert (
+        f"{format_bytes(size)} of that as copies, one every 5 min without "
+        "`serve --copy-every`"
+    ) in answer_at_pace(300).describe()
+    # This run ends before its first checkpoint.
+    assert "--copy-every" not in answer_at_pace(0.1).describe()
 
 
 TEAMS = STAGES.replace("batch = 15", "batch = 30").replace(

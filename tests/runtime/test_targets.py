@@ -49,6 +49,30 @@ def test_the_verdict_and_other_devices_are_told(monkeypatch):
     assert targets.describe_mismatch("a100", jax.devices()).endswith("uses cpu")
 
 
+@pytest.mark.parametrize(
+    ("device", "method", "margin"),
+    [
+        ("rtx4090", "estimated", 2.115),
+        ("l4", "estimated", 2),  # A tenth would not hold cuDNN's workspace.
+        ("a100", "estimated", 4),
+        ("a100", "compiled, not run", 2),
+        ("v5e", "estimated", 1.575),
+        ("v5e", "compiled, not run", 0),
+    ],
+)
+def test_a_close_fit_is_told_with_its_reasons_and_a_way_out(
+    device, method, margin, monkeypatch
+):
+    monkeypatch.delenv("XLA_CLIENT_MEM_FRACTION", raising=False)
+    safe = targets.count_usable_bytes(device) - int(margin * 2**30)
+    below, above = (targets.describe_fit(device, safe + x, method) for x in (-9, 9))
+    assert "barely" not in below and "`remat = block`" not in below
+    assert "`remat = block`" in above
+    assert ("but only barely" in above) == above.startswith("fits") == (margin > 0)
+    assert ("cuDNN" in above) == (device != "v5e")
+    assert ("can be low" in above) == (method == "estimated")
+
+
 def test_a_mesh_that_does_not_divide_a_slice_of_tpus_is_explained(monkeypatch):
     def refuse(due):
         raise RuntimeError(

@@ -24,9 +24,7 @@ from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
 )
-from diamond.compiler.cost.goodput import compute_goodput
 from diamond.compiler.cost.machine import Machine, look_up_machine
-from diamond.compiler.cost.money import RunCost, price_tariffs
 from diamond.compiler.cost.overlap import is_overlapped
 from diamond.compiler.cost.stages import StageTimes, Transfer, simulate_step
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
@@ -127,18 +125,6 @@ def _time_replica(
     busy = [count * (x.forward + x.backward) + x.update for x in times]
     idle_shares = [max(0.0, 1 - each / seconds) for each in busy]
     return PipelineTime(StepTime(seconds, fast, coding, wire, exposed), idle_shares)
-
-
-def price_stage_runs(
-    hosted: HostedPipeline, step: StepTime, steps: float
-) -> list[RunCost]:
-    """Returns the cost of so many steps at each tariff."""
-    # The loss of any stage returns all to the last checkpoint, as that of a host does
-    # on one mesh.
-    hosts = replace(hosted.scheme, mesh=(Axis(hosted.axis.name, hosted.num_hosts),))
-    goodput = compute_goodput(hosts, step.seconds, "mesh")
-    num_devices = hosted.num_hosts * hosted.num_host_devices
-    return price_tariffs(hosted.scheme, "actors", step, goodput, steps, num_devices)
 
 
 def _time_transfer(
