@@ -91,9 +91,12 @@ class Answer(NamedTuple):
             sent, received, memory, disk = map(format_bytes, whole.coordinator.values())
             yield f"the coordinator receives about {received}, and sends {sent}"
             copied, period = whole.copies
-            if copied:
+            if copied and period > whole.to_the_loss.seconds:
+                took = format_seconds(period)
+                yield f"no copy of the stages arrives in time, since one takes {took}"
+            elif copied:
                 yield (
-                    f"it receives {format_bytes(copied)} of that as copies, one every "
+                    f"it receives {format_bytes(copied)} as copies, one every "
                     f"{format_seconds(period)} without `serve --copy-every`"
                 )
             yield f"it needs about {memory} of memory, and {disk} of disk"

@@ -184,8 +184,10 @@ class StageReport(NamedTuple):
                 sizes, needs_advice = sizes + targets.BARELY, True
             yield f"site {index} {verdict} on {site['device']}: {sizes}"
         if needs_advice:
-            yield f"  {targets.describe_risk(platform, self.is_compiled)}"
+            yield targets.describe_risk(platform, self.is_compiled)
             yield f"  {advise_on_memory(self.hosted.scheme)}"
+            if isinstance(self.hosted.scheme.device, tuple):
+                yield "  unless `blocks` is set, the cut fills a faster device again"
 
     def _time_direct(self, machine: Machine) -> float:
         """Returns the seconds of a step whose stages send straight to each other."""

@@ -127,9 +127,10 @@ def report(hardware, text=STAGES):
 
 def test_only_the_stage_that_fits_barely_is_warned_of():
     close = report(f"device = [l4, {gpu('2 GiB', 100)}]")
-    roomy, full, risk, advice = close.answer().verdicts
+    roomy, full, risk, advice, cut = close.answer().verdicts
     assert "barely" not in roomy and full.endswith(", but only barely")
     assert "cuDNN" in risk and "more `microbatches`" in advice
+    assert "unless `blocks` is set" in cut
     assert [row["fits"] for row in close.list_rows()] == [True, True]
     assert len(report("device = l4").answer().verdicts) == 2
 

@@ -120,11 +120,11 @@ def test_the_traffic_of_copies_is_stated_with_the_option_that_limits_it():
     # Each step but the last is copied, with the two moments of AdamW.
     size = 99 * FRAME_RATIO * 12 * sum(x.plan.num_parameters for x in trace().stages)
     assert (
-        f"{format_bytes(size)} of that as copies, one every 5 min without "
-        "`serve --copy-every`"
+        f"{format_bytes(size)} as copies, one every 5 min without `serve --copy-every`"
     ) in answer_at_pace(300).describe()
     # This run ends before its first checkpoint.
     assert "--copy-every" not in answer_at_pace(0.1).describe()
+    assert "no copy of the stages" in answer_at_pace(1, THIN, checkpoint=1).describe()
 
 
 TEAMS = STAGES.replace("batch = 15", "batch = 30").replace(
