@@ -59,15 +59,20 @@ class ProvisionalStates:
         before = pending.state
         step = int(before.step)
         known, _ = pending.update.call.outputs
-        arrays = self._fill(known, before.arrays, step)
-        for bound in self._select_sent(step):
-            if bound.rule.is_queued:  # The earlier rounds move up in the queue.
-                old = arrays.rules[bound.rule_key]
-                changes = *old.changes[1:], old.changes[0]
-                arrays.rules[bound.rule_key] = old._replace(changes=changes)
+        arrays = self.advance_queues(self._fill(known, before.arrays, step), step)
         if any(leaf is UNKNOWN for leaf in jax.tree.leaves(arrays)):
             return None
         return State(np.asarray(step + 1, np.int32), *arrays)
+
+    def advance_queues(self, arrays: StateArrays, step: int) -> StateArrays:
+        """Moves the earlier rounds up in the queues to which `step` will add one."""
+        rules = dict(arrays.rules)
+        for bound in self._select_sent(step):
+            if bound.rule.is_queued:
+                old = rules[bound.rule_key]
+                changes = *old.changes[1:], old.changes[0]
+                rules[bound.rule_key] = old._replace(changes=changes)
+        return arrays._replace(rules=rules)
 
     def detach(self, state: State, old_average: Tree) -> State:
         """Copies a result of `make` for steps to donate, and adds its average."""

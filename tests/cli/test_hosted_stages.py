@@ -153,15 +153,15 @@ def test_replicas_add_their_rounds_to_the_upload_the_time_and_the_memory():
         size = 4 * row["parameters"]
         extra = row["upload_bytes"] - own["upload_bytes"]
         assert extra == approx(FRAME_RATIO * size / 4, rel=0.01)
-    # Only an update that sends a delayed exchange cannot overwrite the state.
+    # A delayed exchange holds the parameters that it sends, and their mean.
     late = report(text.replace("every = 4", "every = 4, delay = 1"))
-    for each, num_copies in ((pair, 1), (late, 2)):
+    for each, num_copies in ((pair, 1), (late, 3)):
         stage = each.stages[0]._replace(temporaries={"update": 0})
         state = count_state_bytes(stage.plan)
-        assert stage.peak_bytes == num_copies * state + stage.sums
-        # The next steps go on from the old state, so it also lies beside their passes.
+        assert stage.peak_bytes == state + num_copies * stage.sums
+        # Those also lie beside the passes of the next steps.
         stage = stage._replace(temporaries={"update": 0, "backward": 10**9})
-        assert stage.peak_bytes == num_copies * state + stage.sums + 10**9
+        assert stage.peak_bytes == state + num_copies * stage.sums + 10**9
     size = FRAME_RATIO * 4 * pair.stages[0].plan.num_parameters
     waiting = (2 * 8 * size / 1e6 + 2 * 0.03) / 4
     assert pair.time.step.seconds - alone.time.step.seconds == approx(waiting, rel=0.02)

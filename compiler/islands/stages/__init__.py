@@ -9,7 +9,8 @@ gradient comes about differently, in passes that wait for the neighbors' message
    differ, `slices.py` finds what crosses between them.
 2. `passes.py` has what a device computes for one microbatch, and `products.py` what
    it may keep from one pass for the other.
-3. `update.py` has what it computes at the end of a step.
+3. `update.py` has what it computes at the end of a step, and `delayed.py` lets an
+   exchange outlast its step.
 4. `program.py` compiles both, and `groups.py` calls it if replicas are missing.
 
 For `explain` and `plan`, `estimates.py` traces the same functions from shapes alone,

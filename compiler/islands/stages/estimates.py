@@ -26,13 +26,25 @@ from diamond.compiler.compat import (
 )
 from diamond.compiler.islands.stages import like_blocks
 from diamond.compiler.islands.stages.cut import StagePart, find_holders
+from diamond.compiler.islands.stages.delayed import (
+    can_defer,
+    count_bytes_in_flight,
+    select_deferred,
+    select_sending,
+)
 from diamond.compiler.islands.stages.passes import StagePasses
 from diamond.compiler.islands.stages.program import StagePlan, plan_stage
 from diamond.compiler.islands.stages.traffic import (
     count_shared_bytes,
     trace_microbatches,
 )
-from diamond.compiler.islands.stages.update import make_reduce, make_update
+from diamond.compiler.islands.stages.update import (
+    make_arrival,
+    make_mean,
+    make_reduce,
+    make_update,
+    split_state,
+)
 from diamond.compiler.offload.layers import IN_UPDATE
 from diamond.compiler.passes.count_collectives import count_traffic
 from diamond.compiler.passes.count_memory import count_bytes
@@ -61,6 +73,7 @@ class StageEstimate(NamedTuple):
             collectives within the stage. The last stage has no `forward`.
         temporaries: The bytes that each program allocates on a device, and those of
             `evaluate`. If they are compiled, `reduce` and `update` have an entry each.
+            A deferred exchange adds those of `mean` and `arrival`.
         sums: The bytes of the sums of the gradients on a device.
         activations: The shapes of a microbatch's message to the next stage.
         gradients: The shapes of its answer to the previous stage.
@@ -105,18 +118,14 @@ class StageEstimate(NamedTuple):
         update = self.temporaries["update"] + visiting
         extra = largest = max(update, *self.temporaries.values())
         for exchange in far if outer.size > 1 else ():
-            # The gradients' sums are kept until the other replicas have answered. So is
-            # the old state under a delayed exchange, since the next steps go on from
-            # it. With a delay, the copy therefore also lies beside those steps' passes.
-            # A quorum keeps the old state too, to repeat an exchange after a loss, and
-            # so does an update that takes the layers in turn.
-            if exchange.delay:
-                beside = largest
+            if can_defer(plan, exchange):  # It goes on beside the next steps' passes.
+                extra = max(extra, largest + count_bytes_in_flight(plan, exchange))
             elif exchange.subject == "gradients" or outer.has_quorum or visiting:
-                beside = update
-            else:
-                continue
-            extra = max(extra, beside + copies[exchange.subject])
+                # The gradients' sums are kept until the other replicas have answered. A
+                # quorum keeps the old state, to repeat an exchange after a loss, and so
+                # does an update that takes the layers in turn.
+                beside = largest if exchange.delay else update
+                extra = max(extra, beside + copies[exchange.subject])
         return max(state + self.sums + extra, self.start)
 
     @property
@@ -312,6 +321,8 @@ class _StageTracer:
         self._held_bytes = self._kept_bytes
         if not passes.keeps_inputs:
             self._held_bytes *= passes.count_under_way(self._kept_bytes)
+        # A mean is decoded between two passes, where only products stay on the device.
+        self._product_bytes = 0 if passes.keeps_inputs else self._held_bytes
         self._state = state
         self._evaluation = self._plan_evaluation(batch_shapes)
         # The mesh has the devices of all replicas, each of which sends its own part.
@@ -339,6 +350,9 @@ class _StageTracer:
                 jaxpr = _trace(self._join_update(self._busiest))
             kept = self._held_bytes if name in self._passes else 0
             temporaries[name] = estimate_peak_bytes(jaxpr, []) + kept
+        for name, call in self._list_deferred().items() if counts_coding else ():
+            kept = self._product_bytes if name == "mean" else 0
+            temporaries[name] = estimate_peak_bytes(_trace(call), []) + kept
         temporaries["evaluate"] = estimate_peak_bytes(_trace(self._evaluation), [])
         summed = self._context.frozen.drop_gradients(to_shapes(self.passes.summed))
         sums = count_bytes(summed)
@@ -356,11 +370,16 @@ class _StageTracer:
         reduce, update = self._list_updates(self._busiest)
         calls = self._passes | {"reduce": reduce, "update": update}
         calls["evaluate"] = self._evaluation
-        for name, (function, arguments) in calls.items():
-            donated = () if name in ("forward", "evaluate") else (0,)
+        deferred = self._list_deferred()
+        for name, (function, arguments) in (calls | deferred).items():
+            donated = () if name in ("forward", "evaluate", "mean") else (0,)
             traced = jax.jit(function, donate_argnums=donated).trace(*arguments)
             compiled = compile_traced(traced, context.mesh)
             temporaries[name] = peak_memory.count_allocated_bytes(compiled, context)
+        if deferred:  # `peak_bytes` already counts what is sent, and its mean.
+            size = count_shard_bytes(deferred["mean"].arguments[1])
+            temporaries["mean"] += self._product_bytes - size
+            temporaries["update"] -= size
         temporaries["backward"] += self._held_bytes  # XLA counts them as arguments.
         if "forward" in temporaries:
             temporaries["forward"] += self._held_bytes - self._kept_bytes
@@ -384,10 +403,27 @@ class _StageTracer:
         context, arguments = self._context, (self._sums.gradients, self._state)
         reduce = context.shard_map(*make_reduce(context, self.passes, due))
         update = context.shard_map(*make_update(context, self._clip, due))
-        results = jax.eval_shape(reduce, *arguments)[2:]
+        results = jax.eval_shape(reduce, *arguments)[1:]
         results = add_shardings(results, context.specs.per_device, context.mesh)
-        state = context.frozen.split_state(self._state)
+        state = split_state(context, due, self._state)
         return _Call(reduce, arguments), _Call(update, (*state, *results))
+
+    def _list_deferred(self) -> dict[str, _Call]:
+        """Returns the calls of `make_mean` and `make_arrival`, if a step makes any."""
+        context, due = self._context, self._busiest
+        states = select_sending(context, due, self._state)
+        tensors, sizes = context.plan.local_tensors, context.plan.axis_sizes.values()
+        calls, sent = {}, {}
+        for bound, _ in select_deferred(context, due):
+            own = [tensors[index] for index in bound.exchange.leaves]
+            shapes = [x.update(shape=(*sizes, *x.shape)) for x in to_shapes(own)]
+            name = bound.exchange.name
+            sent[name] = add_shardings(shapes, context.specs.per_device, context.mesh)
+            arguments = states.rules[bound.rule_key], sent[name], sent[name]
+            arrival = context.shard_map(*make_arrival(context, bound))
+            calls["arrival"] = _Call(arrival, arguments)
+        mean = _Call(context.shard_map(*make_mean(context, due)), (states, sent))
+        return calls | {"mean": mean} if sent else {}
 
     def _join_update(self, due: DueExchanges) -> _Call:
         """Returns both of those as one call."""

@@ -2,7 +2,8 @@
 
 Those that take part are the *group*. As for a whole replica in `../island.py`, a group
 of m takes the step of the same scheme, planned for m replicas. The passes do not depend
-on the group, so only the three calls that may communicate are compiled again.
+on the group, so only the calls that may communicate are compiled again. Under a delayed
+exchange, that is `average` alone.
 """
 
 from functools import partial
@@ -12,10 +13,23 @@ from diamond.compiler.islands.collectives import loop_back
 from diamond.compiler.islands.island import Group
 from diamond.compiler.islands.mixer_state import fold_axis_residuals
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, StartedCall
+from diamond.compiler.islands.stages.delayed import (
+    ExchangeStates,
+    ExchangeValues,
+    select_deferred,
+)
 from diamond.compiler.islands.stages.passes import Sums
 from diamond.compiler.islands.stages.program import StageProgram, finish_call
+from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Batch
+
+
+def waits_for_group(program: StageProgram, step: int) -> bool:
+    """Returns whether a step communicates before the end of its update."""
+    context = program.island.context
+    is_deferred = select_deferred(context, find_due_exchanges(context.plan, step))
+    return program.island.has_collectives(step) and not is_deferred
 
 
 class GroupCalls:
@@ -27,22 +41,17 @@ class GroupCalls:
     Args:
         program: The stage's program for all replicas.
         step: The zero-based step.
-        group: The ranks that exchange, if this step has an exchange.
+        group: The ranks that take part in the calls.
         rank: This replica's rank.
-
-    Attributes:
-        is_alone: Whether the group has no other member, so that nothing is sent.
     """
 
     def __init__(
         self, program: StageProgram, step: int, group: Group, rank: int
     ) -> None:
-        if not program.island.has_collectives(step):
-            group = program.island.full_group
+        self._step = step
         self._full, self._own = program, program.resize(group)
         self._rank, self._index = rank, group.index(rank)
         self._size = len(group)
-        self.is_alone = len(group) == 1
 
     def split_batch(self, batch: Any, communicate: CommunicateFn) -> Batch:
         """Returns the microbatches of the replica's shard of a batch."""
@@ -64,13 +73,24 @@ class GroupCalls:
         call = self._own.start_update(state, gradients, square, self._index)
 
         def finish(communicate: Any) -> Any:
-            arrays, norms = finish_call(call, self._choose(communicate))
-            return self._fold(arrays, self._full, self._index), norms
+            arrays, *others = finish_call(call, self._choose(communicate))
+            return self._fold(arrays, self._full, self._index), *others
 
         return call._replace(finish=finish)
 
+    def average(
+        self, states: ExchangeStates, sent: ExchangeValues, communicate: CommunicateFn
+    ) -> tuple[ExchangeValues, ExchangeStates]:
+        """Returns the means of a deferred exchange, and `states` with new mixers."""
+        due = find_due_exchanges(self._own.island.context.plan, self._step)
+        states = self._fold(states, self._own, self._rank)
+        means, states = self._own.average(
+            states, sent, self._index, self._choose(communicate), due
+        )
+        return means, self._fold(states, self._full, self._index)
+
     def _choose(self, communicate: CommunicateFn) -> CommunicateFn:
-        return partial(loop_back, 1) if self.is_alone else communicate
+        return partial(loop_back, 1) if self._size == 1 else communicate
 
     def _fold(self, state: Any, target: StageProgram, chunk_index: int) -> Any:
         """Gives a state's residuals the shapes that the group of `target` needs."""

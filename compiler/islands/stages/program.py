@@ -5,7 +5,9 @@
     backward        for each microbatch, when the next stage's answer is there
     reduce          averages the gradient over the replicas, and measures its norm
     start_update    clips by the norm of all stages, and runs the optimizer and any
-                    exchange of parameters
+                    exchange of parameters that has no delay
+    average         runs an exchange with a delay, while the next steps compute
+    receive         enters its mean into the state, in one of those steps
 
 As for any island, collectives over the outermost axis go through the host. That axis
 holds the replicas of this same stage. `groups.py` makes these calls if some are
@@ -26,12 +28,20 @@ from diamond.compiler.islands.island import Group, Island
 from diamond.compiler.islands.segment_turns import locate_layers
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr, StartedCall
 from diamond.compiler.islands.stages.cut import StagePart
+from diamond.compiler.islands.stages.delayed import (
+    ExchangeStates,
+    ExchangeValues,
+    select_sending,
+)
 from diamond.compiler.islands.stages.passes import StagePasses, Sums
 from diamond.compiler.islands.stages.products import limit_room
 from diamond.compiler.islands.stages.update import (
     DeviceFunction,
+    make_arrival,
+    make_mean,
     make_reduce,
     make_update,
+    split_state,
 )
 from diamond.compiler.offload.turns import DEVICE, HOST, move_tree
 from diamond.compiler.passes.run_passes import WholeModel
@@ -207,8 +217,8 @@ class StageProgram:
         function = make_reduce(context, self.passes, due)
         split = self._get_split(key, function, args, donates=True)
         call = split.start(args, rank)
-        rules, mixers, gradients, square = finish_call(call, communicate)
-        return state._replace(rules=rules, mixers=mixers), gradients, square
+        changed, gradients, square = finish_call(call, communicate)
+        return changed.put_into(state), gradients, square
 
     def start_update(
         self,
@@ -218,32 +228,58 @@ class StageProgram:
         rank: int,
         due: DueExchanges | None = None,
     ) -> StartedCall:
-        """Begins to apply the gradients. Its outputs are those of `make_update`.
+        """Begins to apply the gradients.
 
+        The outputs are the state's new arrays, and the other results of `make_update`.
         `square` is the sum of all stages' squared norms. The call donates the state,
-        unless it sends an exchange that is delayed, or that a `quorum` may repeat.
-        If the optimizer's state is in host memory, no exchange donates it.
+        unless it waits for an exchange that a `quorum` may repeat. If the optimizer's
+        state is in host memory, no call that waits for an exchange donates it.
         """
         context, frozen = self._context, self._context.frozen
         due = find_due_exchanges(context.plan, int(state.step)) if due is None else due
-        arrays, base = frozen.split_state(state.arrays)
-        args = arrays, base, gradients, square
+        arrays, base, unchanged = split_state(context, due, state.arrays)
+        args = arrays, base, unchanged, gradients, square
         function = make_update(context, self._clip, due)
         layers = locate_layers(context, arrays)
-        # A stage needs the old state to go on while a delayed exchange is on its way.
-        delayed = {x.name for x in context.plan.exchanges if x.delay}
-        is_delayed, axis = any(x in delayed for x, _ in due), context.plan.axes[0]
+        in_place = not (context.plan.axes[0].has_quorum or layers)
         split = self._get_split(
-            due,
-            function,
-            args,
-            # That also holds if the last replica repeats such an exchange by itself.
-            donates=not (is_delayed and axis.has_quorum and axis.size == 1),
-            in_place=not (is_delayed or axis.has_quorum or layers),
-            layers=layers,
+            due, function, args, donates=True, in_place=in_place, layers=layers
         )
-        call = split.start(args, rank)
-        return call.map(lambda new, norms: (frozen.join_state(new, base), norms))
+
+        def join(new: StateArrays, *others: Any) -> Any:
+            return frozen.join_state(unchanged.put_into(new), base), *others
+
+        return split.start(args, rank).map(join)
+
+    def average(
+        self,
+        states: ExchangeStates,
+        sent: ExchangeValues,
+        rank: int,
+        communicate: CommunicateFn,
+        due: DueExchanges,
+    ) -> tuple[ExchangeValues, ExchangeStates]:
+        """Runs `make_mean`, and returns the means and `states` with the new mixers."""
+        function, args = make_mean(self._context, due), (states, sent)
+        split = self._get_split(("mean", due), function, args)
+        means, mixers = finish_call(split.start(args, rank), communicate)
+        return means, states._replace(mixers=states.mixers | mixers)
+
+    def receive(
+        self, sent: ExchangeValues, means: ExchangeValues, states: ExchangeStates
+    ) -> ExchangeStates:
+        """Returns what an exchange has changed, given the results of `average`.
+
+        It donates the states of the rules that have sent.
+        """
+        rules = {}
+        for bound in self._context.exchanges:
+            if (name := bound.exchange.name) in sent:
+                function = make_arrival(self._context, bound)
+                args = states.rules[bound.rule_key], sent[name], means[name]
+                split = self._get_split(("arrival", name), function, args, donates=True)
+                rules[bound.rule_key] = split(args, 0, None)
+        return states._replace(rules=rules)
 
     def warm_up(self, state: State, batch: Any) -> None:
         """Compiles all that training needs, by running it alone. Donates `state`."""
@@ -267,9 +303,14 @@ class StageProgram:
                 state, self.make_sums(), 0, communicate, due
             )
             call = self.start_update(state, gradients, np.asarray(square), 0, due)
-            arrays: StateArrays = finish_call(call, communicate)[0]
+            arrays, _, sent = finish_call(call, communicate)
+            if sent:
+                states = select_sending(self._context, due, arrays)
+                results = self.average(states, sent, 0, communicate, due)
+                arrays = self.receive(sent, *results).put_into(arrays)
+                del states, results
             state = State(state.step, *arrays, state.average)
-            del call, gradients, arrays  # The next turn needs their memory.
+            del call, gradients, arrays, sent  # The next turn needs their memory.
             jax.block_until_ready(state.params)
 
     def trace_collectives(
@@ -291,7 +332,10 @@ class StageProgram:
             self._split_batch(dict(own.executables.batch), 0, record)
             state = own.abstract_state
             state, gradients, square = self.reduce(state, sums, 0, record, due)
-            finish_call(self.start_update(state, gradients, square, 0, due), record)
+            call = self.start_update(state, gradients, square, 0, due)
+            if sent := finish_call(call, record)[2]:
+                states = select_sending(self._context, due, state.arrays)
+                self.average(states, sent, 0, record, due)
         return calls
 
     def _split_batch(

@@ -24,11 +24,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.islands.island import PendingStep, StartedUpdate
 from diamond.compiler.islands.provisional import ProvisionalStates
 from diamond.compiler.islands.stages.cut import find_holders
-from diamond.compiler.islands.stages.groups import GroupCalls
+from diamond.compiler.islands.stages.delayed import (
+    ExchangeValues,
+    select_sending,
+)
+from diamond.compiler.islands.stages.groups import GroupCalls, waits_for_group
 from diamond.compiler.islands.stages.passes import Sums
+from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Metrics
@@ -53,29 +57,47 @@ class _ExchangeInFlight:
     """The collectives of a delayed exchange, which go on while later steps compute.
 
     They run in a thread that takes turns with the caller, whenever results have come.
-    There, `finish` gets an inbox of its own, and returns the outputs of the update.
+    There, `average` gets an inbox of its own.
 
     Attributes:
-        step: The step that has sent the exchange.
-        last_free_step: The last step whose gradient does not need its result.
+        sent: The parameters whose changes are being averaged.
+        last_free_step: The last step whose gradient does not need the result.
     """
 
     def __init__(
         self,
-        finish: Callable[[Inbox], Any],
+        average: Callable[[Inbox], Any],
         inbox: Inbox,
-        step: int,
+        sent: ExchangeValues,
         last_free_step: int,
     ) -> None:
-        self.step, self.last_free_step = step, last_free_step
-        self._finish, self._inbox, self._result = finish, inbox, Future[StateArrays]()
-        self._thread = MemberThread(self._run)
+        self.sent, self.last_free_step = sent, last_free_step
+        result = Future[Any]()
+
+        # This must not refer to `self`. Such a cycle would keep the arrays of past
+        # exchanges on the device until Python next collects its garbage.
+        def run(link: Link) -> None:
+            own = Inbox(link, lambda: False)
+            own.instruction = inbox.instruction
+            try:
+                result.set_result(average(own))
+            except ConnectionError:
+                return  # The exchange is cancelled, and a kept error would hold arrays.
+            except Exception as error:
+                result.set_exception(error)
+
+        self._inbox, self._result, self._thread = inbox, result, MemberThread(run)
         inbox.handlers |= dict.fromkeys(_ANSWERS, self._resume)
         self._resume(None)
 
-    def finish(self) -> StateArrays:
-        """Waits for the last results, and returns the arrays after the sending step."""
-        while not self._result.done():
+    @property
+    def is_done(self) -> bool:
+        """Whether `finish` would return at once."""
+        return self._result.done()
+
+    def finish(self) -> Any:
+        """Waits for the last results, and returns those of `average`."""
+        while not self.is_done:
             self._inbox.wait()
         self.cancel()
         return self._result.result()
@@ -89,14 +111,6 @@ class _ExchangeInFlight:
     def _resume(self, results: Message | None) -> None:
         for message in self._thread.take_turn(results):
             self._inbox.link.send(message)
-
-    def _run(self, link: Link) -> None:
-        own = Inbox(link, lambda: False)
-        own.instruction = self._inbox.instruction
-        try:
-            self._result.set_result(self._finish(own)[0])
-        except Exception as error:
-            self._result.set_exception(error)
 
 
 class StageStepper:
@@ -159,7 +173,9 @@ class StageStepper:
         jax.block_until_ready(self.state.params)
 
     def _bind(self, step: int, inbox: Inbox) -> GroupCalls:
-        return GroupCalls(self._program, step, inbox.instruction.group, self._replica)
+        program, group = self._program, inbox.instruction.group
+        group = group if waits_for_group(program, step) else program.island.full_group
+        return GroupCalls(program, step, group, self._replica)
 
     def _repeat(self, step: int, inbox: Inbox, call: Callable[[GroupCalls], T]) -> T:
         """Makes a call that may communicate, again whenever its group has changed."""
@@ -201,9 +217,8 @@ class StageStepper:
     def settle(self) -> None:
         """Waits for any exchange in flight, and fills its result into the state."""
         if (exchange := self._exchange) is not None:
-            step = np.asarray(exchange.step + 1, np.int32)
-            exchanged = State(step, *exchange.finish(), self.state.average)
-            self.state = self._provisional.complete(self.state, exchanged)
+            changed = self._program.receive(exchange.sent, *exchange.finish())
+            self.state = changed.put_into(self.state)
             self._exchange = None
 
     def close(self) -> None:
@@ -309,35 +324,40 @@ class StageStepper:
 
         A delayed exchange is left in flight.
         """
-        state, rank, step = self.state, self._replica, int(self.state.step)
-        calls = self._bind(step, self._mailbox.inbox)
-        call = calls.start_update(state, gradients, square)
+        inbox, step = self._mailbox.inbox, int(self.state.step)
 
-        def finish(inbox: Inbox) -> Any:
-            def redo(calls: GroupCalls) -> Any:
-                again = calls.start_update(state, gradients, square)
-                return again.finish(inbox.communicate)
+        def update(calls: GroupCalls) -> Any:
+            call = calls.start_update(self.state, gradients, square)
+            return call.finish(inbox.communicate)
 
-            with contextlib.suppress(GroupChangedError):
-                return call.finish(inbox.communicate)
-            return self._repeat(step, inbox, redo)
-
-        states, provisional, num_free = self._provisional, None, 0
-        if call.num_batches and not calls.is_alone and states.is_delayed(step):
-            pending = PendingStep(state, {}, rank, None, StartedUpdate((), {}, call))
-            provisional = states.make(pending)
-            num_free = states.count_free_steps(step, self._train.steps)
-        if provisional is not None and num_free:
-            self._exchange = _ExchangeInFlight(
-                finish, self._mailbox.inbox, step, step + num_free
-            )
-            self.state = states.detach(
-                self._share_parameters(provisional), state.average
-            )
-            return dict(call.outputs[1])
-        arrays, norms = finish(self._mailbox.inbox)
+        arrays, norms, sent = self._repeat(step, inbox, update)
+        must_settle = False
+        if sent:
+            exchange = self._exchange = self._start_exchange(step, arrays, sent)
+            must_settle = exchange.is_done or exchange.last_free_step == step
+            arrays = self._provisional.advance_queues(arrays, step)
         self._end_step(arrays, shares=True)
+        if must_settle:
+            self.settle()
         return dict(norms)
+
+    def _start_exchange(
+        self, step: int, arrays: StateArrays, sent: ExchangeValues
+    ) -> _ExchangeInFlight:
+        """Begins to average what an update has left to be sent."""
+        program, rank = self._program, self._replica
+        context = program.island.context
+        due = find_due_exchanges(context.plan, step)
+        states = select_sending(context, due, arrays)
+
+        def average(inbox: Inbox) -> Any:
+            while True:
+                calls = GroupCalls(program, step, inbox.instruction.group, rank)
+                with contextlib.suppress(GroupChangedError):
+                    return calls.average(states, sent, inbox.communicate)
+
+        num_free = self._provisional.count_free_steps(step, self._train.steps)
+        return _ExchangeInFlight(average, self._mailbox.inbox, sent, step + num_free)
 
     def _end_step(self, arrays: StateArrays, *, shares: bool) -> None:
         """Makes the next state of an update's arrays, and maybe `shares` parameters."""

@@ -1,17 +1,21 @@
 """Stages that are programs of their own compute what the mesh engine does."""
 
+import gc
+
 import jax
 import numpy as np
 import optax
 import pytest
 from flax import nnx
 
+from diamond.compiler.collector import pause_collector
 from diamond.compiler.islands.collectives import loop_back
 from diamond.compiler.islands.stages.estimates import estimate_stages
 from diamond.compiler.offload.turns import HOST
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.job import StageJob
+from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -100,6 +104,12 @@ CASES = {
         "train": "offload = optimizer; clip = 0.5",
         "more": "replicas over site { consistency = local(every = 3, delay = 2) }",
     },
+    "queued": {
+        "mesh": SITES,
+        "steps": 9,
+        "more": "replicas over site { consistency = "
+        "local(every = 2, delay = 3, progress = keep, outer = nesterov) }",
+    },
     "pipelined": {"mesh": SITES, "more": "replicas over site { include pipe_sgd }"},
     "delayed": {
         "mesh": SITES,
@@ -175,13 +185,45 @@ def test_a_stage_does_not_hold_its_state_twice_in_an_exchange(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_delayed_exchange_holds_what_is_estimated(tmp_path, monkeypatch):
+    text = write_scheme(tmp_path, **CASES["full_link"] | {"train": "remat = block"})
+    job, _ = compile_stages(text, tmp_path, None)
+    held, run_passes = [], StageStepper._run_passes
+
+    def count_live_bytes():
+        arrays = (x for x in jax.live_arrays() if x.sharding.memory_kind != HOST)
+        shards = (x.data for a in arrays for x in a.addressable_shards)
+        return sum({x.unsafe_buffer_pointer(): x.nbytes for x in shards}.values())
+
+    def run_and_count(self, batches):
+        sums = run_passes(self, batches)
+        held.append(count_live_bytes() - before)
+        return sums
+
+    monkeypatch.setattr(StageStepper, "_run_passes", run_and_count)
+    gc.collect()
+    before = count_live_bytes()
+    # Python does not collect its garbage when a device is full.
+    with pause_collector():
+        simulate(text, tmp_path, tmp_path / "run")
+    model = job.hosted, job.session.task, job.session.step_shapes
+    stages = estimate_stages(*model, job.parts)
+    estimate = 2 * sum(stage.state_bytes for stage in stages)
+    copy = 2 * sum(stage.sums for stage in stages)
+    # The few messages between the passes are among the estimate's temporaries.
+    assert max(held) == pytest.approx(estimate, rel=0.01)
+    # The weights, two moments, three arrays of the rule, a gradient, and two in flight.
+    assert round(estimate / copy) == 9
+
+
+@pytest.mark.slow
 def test_an_offloaded_optimizer_stays_on_the_host_and_off_the_estimate(tmp_path):
     text = write_scheme(tmp_path, layers=6, train="offload = optimizer")
     job = open_job(text, tmp_path)
     program = job.make_program(jax.devices(), 0)
     state = program.island.program.init(jax.random.key(0))
     state, gradients, square = program.reduce(state, program.make_sums(), 0, None)
-    arrays, _ = program.start_update(state, gradients, square, 0).finish(None)
+    arrays, *_ = program.start_update(state, gradients, square, 0).finish(None)
     moments = [x for x in jax.tree.leaves(arrays.optimizer) if x.size > 1]
     assert {x.sharding.memory_kind for x in moments} == {HOST}
 

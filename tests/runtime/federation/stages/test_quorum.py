@@ -8,6 +8,8 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.compiler.islands.split_jaxpr import is_abstract
+from diamond.compiler.islands.stages.program import StageProgram
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.members import resize_members
 from diamond.runtime.assembly.session import open_session
@@ -134,6 +136,14 @@ def test_a_new_machine_gets_its_stage_from_the_other_team(rule, tmp_path, monkey
 )
 def test_three_teams_become_two_and_then_one(rule, tmp_path, monkeypatch):
     study = open_teams(tmp_path, monkeypatch, rule, 3, steps=20, model="tied = true")
+    compiled, get_split = set(), StageProgram._get_split
+
+    def record(self, key, function, args, **options):
+        if len(self.island.full_group) < 3 and not is_abstract(args):
+            compiled.add(function.body.__qualname__.split(".")[0])
+        return get_split(self, key, function, args, **options)
+
+    monkeypatch.setattr(StageProgram, "_get_split", record)
     study.sites[3].at[4], study.sites[0].at[14] = kill, kill
     for site in (0, 3):
         study.start(lambda site=site: join_once(study, site))
@@ -144,3 +154,5 @@ def test_three_teams_become_two_and_then_one(rule, tmp_path, monkeypatch):
     teams = [x["replicas"] for x in run.select("met")]
     assert (len(teams), teams[5], teams[-1]) == (20, [0, 2], [2])
     assert result.metrics["loss"] < 0.9 * run.losses[1]
+    # Under a delay, the optimizer is not compiled again for the smaller groups.
+    assert (compiled == {"make_mean"}) == ("gossip" not in rule)
