@@ -15,7 +15,6 @@ replicas if one is lost. `update.py` builds the three functions.
 from typing import Any, NamedTuple
 
 from diamond.compiler.exchange.contract import Leaves, Tree
-from diamond.compiler.islands.island import uses_outermost_axis
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import Exchange, Plan
@@ -44,14 +43,13 @@ class ExchangeStates(NamedTuple):
 
 def can_defer(plan: Plan, exchange: Exchange) -> bool:
     """Returns whether a step can end before this exchange with other hosts does."""
-    # The last fragment also averages variables such as batch statistics, without delay.
+    # The last fragment also averages variables, such as frozen statistics, at once.
     fragments = (x for x in plan.exchanges if x.agreement == exchange.agreement)
     is_last = all(x.fragment <= exchange.fragment for x in fragments)
     return (
         exchange.subject == "parameters"
         and exchange.delay > 0
         and not (is_last and any(map(is_float, to_shapes(plan.variables))))
-        and not uses_outermost_axis(plan, due=frozenset())
     )
 
 
