@@ -1,5 +1,6 @@
 """The time and the price of a whole run, on each engine and at each tariff."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from diamond.compiler.cost.goodput import estimate_goodput, has_members
@@ -74,6 +75,19 @@ def select_runs(
     if machine.platform == "cpu" and plan.axes and is_bus(plan.axes[0]):
         return [run for run in runs if run.engine == "mesh"] or runs
     return runs
+
+
+def list_leading_engines(runs: Sequence[RunCost]) -> set[Engine]:
+    """Returns the engines of the runs that no other beats in both time and money.
+
+    Every goal chooses one of those runs. Of equal runs, it chooses the first.
+    """
+    engines, cheapest = set(), None
+    for run in sorted(runs, key=lambda run: (run.seconds, run.money or 0.0)):
+        if cheapest is None or (run.money or 0.0) < cheapest:
+            engines.add(run.engine)
+            cheapest = run.money or 0.0
+    return engines
 
 
 def price_tariffs(

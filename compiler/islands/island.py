@@ -261,6 +261,7 @@ class Island:
                     communicate=None if is_local else loopback,
                 )
                 state = State(state.step, *arrays, state.average)
+                del pending  # It would hold the old state beside the next gradients.
 
     def get_group_plan(self, group: Group) -> Plan:
         """Returns the plan of the scheme for only the members of `group`."""

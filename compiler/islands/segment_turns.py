@@ -74,8 +74,7 @@ class SegmentTurns:
         layers, mesh = self._layers, self._mesh
         outputs: Any = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
         owned = [v for v in list_defined_vars(jaxpr.eqns) if v in layers]
-        on_host = [v in layers for v in outputs[:num_waiting]]
-        on_host += [v in self._new for v in outputs[num_waiting:]]
+        on_host = self.find_host_outputs(jaxpr, num_waiting)
         sources = list(map(self._place, specs[0], (v in layers for v in jaxpr.invars)))
         targets = tuple(map(self._place, specs[1], on_host))
         compiled: list[Turns] = []
@@ -98,6 +97,13 @@ class SegmentTurns:
             return compiled[0](*arguments)
 
         return call
+
+    def find_host_outputs(self, jaxpr: Jaxpr, num_waiting: int) -> list[bool]:
+        """Returns for each output of a segment whether it goes to host memory."""
+        return [
+            isinstance(v, Var) and v in (self._layers if i < num_waiting else self._new)
+            for i, v in enumerate(jaxpr.outvars)
+        ]
 
     def _place(self, spec: Any, is_on_host: bool) -> NamedSharding:
         kind = HOST if is_on_host else DEVICE

@@ -67,6 +67,21 @@ class Segment(NamedTuple):
     collectives: Sequence[JaxprEqn]
 
 
+class SegmentTrace(NamedTuple):
+    """What a segment computes, for estimates of its memory.
+
+    Attributes:
+        jaxpr: Its equations, from its inputs to all that it returns.
+        kept: The outputs that take memory on the device.
+        replies: The inputs that are results of collectives. They wait on the host, and
+            are on the device only while the segment runs.
+    """
+
+    jaxpr: Jaxpr
+    kept: Sequence[Any]
+    replies: Sequence[Var]
+
+
 class StartedCall(NamedTuple):
     """A call of a `SplitJaxpr` that has run up to its first collectives.
 
@@ -107,6 +122,9 @@ class SplitJaxpr:
             shape of the output at its position, and there may be no `turns`.
         turns: Compiles the segments if some inputs are in host memory.
 
+    Attributes:
+        traces: The segments in their order, including the one after all collectives.
+
     Raises:
         ValueError: If a collective over the split axis is nested in a loop or a branch.
     """
@@ -125,10 +143,12 @@ class SplitJaxpr:
     ) -> None:
         split_axis, *inner_axes = mesh.axis_names
         self._body, self._mesh, self._turns = body, mesh, turns
+        self.traces: list[SegmentTrace] = []
         self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
         self._varying_axes = find_varying_axes(body, in_specs, inner_axes)
         local_equations, collectives, self._rank_vars = group_by_depth(body, split_axis)
+        self._replies = {v for x in collectives.values() for v in list_defined_vars(x)}
 
         self._out_specs, self._out_treedef = jax.tree.flatten(out_specs)
         late_vars = {
@@ -284,6 +304,13 @@ class SplitJaxpr:
         jaxpr = self._body.replace(
             constvars=[], invars=inputs, outvars=outputs, eqns=equations
         )
+        kept = outputs
+        if self._turns:
+            on_host = self._turns.find_host_outputs(jaxpr, len(intermediates))
+            kept = [atom for i, atom in enumerate(outputs) if not on_host[i]]
+        replies = [var for var in inputs if var in self._replies]
+        # The segments are built from the last to the first.
+        self.traces.insert(0, SegmentTrace(jaxpr, kept, replies))
 
         def run(*arrays: jax.Array, more: Any = ()) -> tuple[jax.Array, ...]:
             values = list(arrays)

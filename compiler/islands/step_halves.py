@@ -29,6 +29,7 @@ from diamond.compiler.islands.axis_analysis import inline_calls
 from diamond.compiler.islands.segment_turns import SegmentTurns, locate_layers
 from diamond.compiler.islands.split_jaxpr import (
     CommunicateFn,
+    SegmentTrace,
     SplitJaxpr,
     StartedCall,
     is_abstract,
@@ -40,7 +41,7 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.attention import warn_of_slow_attention
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.context import make_context
-from diamond.compiler.step.lower import make_partitioned_gradient
+from diamond.compiler.step.lower import Lowering, make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params, Task
@@ -167,6 +168,18 @@ class StepHalves:
         join = context.frozen.join_state
         return call.map(lambda new, norms: (join(new, frozen), norms))
 
+    def trace_update_half(self, due: DueExchanges) -> list[SegmentTrace]:
+        """Returns the segments of an update. The mesh may be an abstract one."""
+        context, sizes = self.context, self._mesh.shape
+        dims, tensors = [*sizes.values()], list_gradient_tensors(context.plan)
+        if context.partition is not None:
+            dims = [sizes[name] for name in context.plan.replica_axes]
+            tensors = [*context.plan.tensors]
+        shapes = [jax.ShapeDtypeStruct((*dims, *t.shape), t.dtype) for t in tensors]
+        gradients = context.frozen.drop_gradients(shapes)
+        self.start_update_half(Lowering(context).abstract_state(), gradients, due, 0)
+        return self._update_fns[due].traces
+
     def _build_gradient_fn(
         self,
         due: DueExchanges,
@@ -251,12 +264,12 @@ class StepHalves:
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
         make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
         # The segments will run on this member's devices, and may use their kernels.
-        device = self._mesh.devices.flat[0]
-        kind = None if self.context.partition else device.device_kind
+        device = self._mesh.devices.flat[0] if isinstance(self._mesh, Mesh) else None
+        kind = device.device_kind if device and not self.context.partition else None
         derivatives = declare_derivatives(self.context.task.has_own_derivatives)
         with promise_manual_devices(kind), derivatives:
             closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
-        if device.platform != "cpu":
+        if device and device.platform != "cpu":
             warn_of_slow_attention(closed_jaxpr.jaxpr)
         closed_jaxpr = inline_calls(closed_jaxpr, axis_env, bool(layers))
         # Remove dead code, or unused collectives would still be sent.

@@ -35,6 +35,7 @@ LABELS = {
     "initializing": "initializing",
     "loading": "loading pretrained weights",
     "step": "a step",
+    "exchanging": "a step with an exchange between sites",
     "evaluating": "evaluating",
 }
 

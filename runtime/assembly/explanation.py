@@ -8,6 +8,7 @@ import jax
 
 from diamond.compiler.cost.machine import Machine, find_transport, look_up_slowest
 from diamond.compiler.cost.money import estimate_runs
+from diamond.compiler.islands.memory import estimate_replica, trains_in_rounds
 from diamond.compiler.islands.wire_format import describe_pushes
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.attention import describe_attention, list_attention
@@ -20,7 +21,7 @@ from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.footprints import HeldOut
 from diamond.compiler.program.peak_memory import Peaks, describe_peaks, estimate_peaks
 from diamond.dsl.support import check_support
-from diamond.dsl.vocabulary import Table
+from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import (
     count_sites,
@@ -56,6 +57,37 @@ def estimate_session(session: Session, machine: Machine | None) -> tuple[Plan, P
     return add_work_on(machine, plan, task, shapes) if machine else plan, peaks
 
 
+def find_engine(
+    scheme: Scheme, plan: Plan, machine: Machine | None, engine: str | None
+) -> str:
+    """Returns the `engine` after `--engine`, or else the one that suits the scheme."""
+    if machine is None:
+        return engine or "mesh"
+    runs = estimate_runs(scheme, plan, machine, plan.steps)
+    served = [run for run in runs if run.engine == "actors"]
+    if engine == "actors" and not served:
+        check_support(scheme, "actors", InvalidSchemeError)
+        raise InvalidSchemeError(
+            "actors are priced only for replicas that each fit one host: omit --engine"
+        )
+    if not engine and served:
+        is_apart = are_apart(scheme, scheme.mesh[:1], CLUSTER_BANDWIDTH)
+        engine = "actors" if is_apart or find_hub_link(scheme) else None
+    return engine or "mesh"
+
+
+def adapt_peaks(session: Session, peaks: Peaks, engine: str) -> Peaks:
+    """Turns the mesh engine's peaks into those of a whole replica on `engine`."""
+    has_rounds = engine == "actors" and trains_in_rounds(session.scheme)
+    if not has_rounds or session.regime.is_on_host:
+        return peaks
+    replica = estimate_replica(session.plan, session.task, peaks["step"])
+    peaks = peaks | {"exchanging": replica.peak}
+    if "evaluating" in peaks:
+        peaks["evaluating"] = peaks.pop("evaluating") + replica.ahead
+    return peaks
+
+
 def answer_session(
     session: Session, plan: Plan, machine: Machine, fits: str, engine: str | None
 ) -> Answer:
@@ -69,17 +101,9 @@ def answer_session(
         engine: As after `--engine`, or None for the one that suits the scheme.
     """
     scheme, data = session.scheme, measure_data(session)
+    engine = find_engine(scheme, plan, machine, engine)
     runs = estimate_runs(scheme, plan, machine, plan.steps)
-    served = [run for run in runs if run.engine == "actors"]
-    if engine == "actors" and not served:
-        check_support(scheme, "actors", InvalidSchemeError)
-        raise InvalidSchemeError(
-            "actors are priced only for replicas that each fit one host: omit --engine"
-        )
-    if not engine and served:
-        is_apart = are_apart(scheme, scheme.mesh[:1], CLUSTER_BANDWIDTH)
-        engine = "actors" if is_apart or find_hub_link(scheme) else None
-    runs = [run for run in runs if run.engine == (engine or "mesh")]
+    runs = [run for run in runs if run.engine == engine]
     wholes = [price_whole_run(scheme, plan, run, data) for run in runs]
     step, title = runs[0].step, "as one program (`run` or `launch`)"
     busy = {"computing": step.compute, "coding": sum(step.coding.values())}

@@ -183,11 +183,18 @@ class StageReport(NamedTuple):
             if fits_barely(needed, usable, platform, self.is_compiled):
                 sizes, needs_advice = sizes + targets.BARELY, True
             yield f"site {index} {verdict} on {site['device']}: {sizes}"
+        if offloaded := max(map(self._count_offloaded_bytes, self.stages)):
+            size = format_bytes(offloaded)
+            yield f"a site also holds up to {size} of optimizer state in host memory"
         if needs_advice:
             yield targets.describe_risk(platform, self.is_compiled)
             yield f"  {advise_on_memory(self.hosted.scheme)}"
             if isinstance(self.hosted.scheme.device, tuple):
                 yield "  unless `blocks` is set, the cut fills a faster device again"
+
+    def _count_offloaded_bytes(self, stage: StageEstimate) -> int:
+        own = sum(item.bytes for item in stage.plan.memory if item.is_on_host)
+        return own * self.hosted.num_host_devices
 
     def _time_direct(self, machine: Machine) -> float:
         """Returns the seconds of a step whose stages send straight to each other."""

@@ -15,7 +15,17 @@ from typing import Any, NamedTuple
 from diamond.compiler.cost.goodput import can_run_as_actors
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.memory import count_peak_bytes, subtract_margin
-from diamond.compiler.cost.money import RunCost, estimate_runs, select_runs
+from diamond.compiler.cost.money import (
+    RunCost,
+    estimate_runs,
+    list_leading_engines,
+    select_runs,
+)
+from diamond.compiler.islands.memory import (
+    count_least_bytes,
+    estimate_replica,
+    trains_in_rounds,
+)
 from diamond.compiler.islands.stages.estimates import StageEstimate
 from diamond.compiler.islands.stages.timing import (
     estimate_pipeline_time,
@@ -73,8 +83,10 @@ class Candidate(NamedTuple):
         penalty: Its steps to the loss of synchronous training, or None if they
             are unknown, or a measurement did not reach that loss.
         runs: The cost of those steps, with the evaluations and checkpoints between
-            them, on each engine and at each tariff.
-        memory: Bytes on a device: a lower bound unless `counts_coding`.
+            them, on each engine and at each tariff. If it fits on only one engine, the
+            other is left out.
+        memory: Bytes on a device, on any engine that a goal may choose. It is a lower
+            bound unless `counts_coding`.
         counts_coding: Whether `memory` includes the temporaries of the exchanges,
             which take long to trace.
         stages: The estimate of each stage of a pipeline, if they have their own hosts.
@@ -84,6 +96,7 @@ class Candidate(NamedTuple):
         is_direct: Whether the stages send straight to each other.
         scaled_at: 0 if it was traced. If its stages were only scaled from those of
             another candidate, this is how many pipelines had been traced by then.
+        needs: The bytes on each engine, if they differ.
     """
 
     values: Values
@@ -97,6 +110,7 @@ class Candidate(NamedTuple):
     device: Device | None = None
     is_direct: bool = False
     scaled_at: int = 0
+    needs: dict[Engine, int] | None = None
 
     @property
     def num_parameters(self) -> int:
@@ -216,7 +230,17 @@ class Pricer:
         # The end is left out of the ranking. The mesh engine saves to a shared disk,
         # whose link is unknown, so only the actor engine would pay for its upload.
         runs = [self.price_whole(candidate, x).to_the_loss for x in runs]
-        return candidate._replace(runs=runs)
+        return self._drop_unfit_runs(candidate._replace(runs=runs))
+
+    def _drop_unfit_runs(self, candidate: Candidate) -> Candidate:
+        """Keeps the runs that fit, or all if none does, and sets `memory` to theirs."""
+        needs, runs = candidate.needs, candidate.runs
+        if not needs or not runs:
+            return candidate
+        usable = self.count_usable_bytes(candidate)
+        runs = [run for run in runs if needs[run.engine] <= usable] or runs
+        memory = max(needs[engine] for engine in list_leading_engines(runs))
+        return candidate._replace(runs=runs, memory=memory)
 
     def price_whole(self, candidate: Candidate, steps: RunCost) -> WholeRun:
         """Adds to the cost of a candidate's steps what comes between and after them."""
@@ -243,9 +267,9 @@ class Pricer:
             self.announce(candidate.values)
             both = [*self.stages.trace(hosted, counts_coding=True), *candidate.stages]
             return candidate._replace(counts_coding=True, **_find_fullest(hosted, both))
+        session = self._layouts[replan.make_layout_key(candidate.scheme)].session
         if key not in self._peaks:
             self.announce(candidate.values)
-            session = self._layouts[replan.make_layout_key(candidate.scheme)].session
             plan = add_activation_memory(
                 candidate.plan,
                 session.task,
@@ -254,8 +278,17 @@ class Pricer:
                 device=describe_device(self.machine.name),
             )
             self._peaks[key] = count_peak_bytes(plan)
-        memory = max(candidate.memory, self._peaks[key])
-        return candidate._replace(memory=memory, counts_coding=True)
+        needs, plan = candidate.needs, candidate.plan
+        step = max(needs["mesh"] if needs else candidate.memory, self._peaks[key])
+        if needs := _bound_needs(candidate.scheme, plan, step):
+            # The bound tells apart delays that take different memory.
+            key = key, needs["actors"]
+            is_wanted = "actors" in list_leading_engines(candidate.runs)
+            if is_wanted and key not in self._peaks:
+                self._peaks[key] = estimate_replica(plan, session.task, step).peak
+            needs["actors"] = self._peaks.get(key, needs["actors"])
+        exact = candidate._replace(memory=step, needs=needs, counts_coding=True)
+        return self._drop_unfit_runs(exact)
 
     def count_usable_bytes(self, candidate: Candidate) -> int:
         """Returns the largest estimate that is taken to fit on a device."""
@@ -291,7 +324,8 @@ class Pricer:
         memory = count_peak_bytes(plan) + layout.activations
         # Without exchanges or tiles, `count_coding` would trace the same step again.
         is_whole = not plan.exchanges and not layout.session.task.prefers_tiles
-        return Candidate(values, scheme, plan, None, (), memory, is_whole)
+        needs = _bound_needs(scheme, plan, memory)
+        return Candidate(values, scheme, plan, None, (), memory, is_whole, needs=needs)
 
     def _lay_out_stages(
         self, hosted: HostedPipeline, values: Values, may_scale: bool
@@ -376,6 +410,13 @@ class Pricer:
             stages=[x._replace(plan=move(x.plan)) for x in candidate.stages],
         )
         return self.reprice(moved, candidate.penalty)
+
+
+def _bound_needs(scheme: Scheme, plan: Plan, step: int) -> dict[Engine, int] | None:
+    """Returns a candidate's `needs` without a trace, given the bytes on a mesh."""
+    if not trains_in_rounds(scheme):
+        return None
+    return {"mesh": step, "actors": count_least_bytes(plan, step)}
 
 
 def _find_fullest(hosted: HostedPipeline, stages: list[StageEstimate]) -> Any:

@@ -200,6 +200,27 @@ def test_replicas_get_the_engine_that_suits_their_links(call, tmp_path):
     assert "priced only for replicas" in begin(alone, "--engine=actors")
 
 
+def test_a_served_replica_needs_room_for_its_exchange(call, tmp_path):
+    # The weights take 1 GiB, so that an L4 has room for 20 copies.
+    text = REPLICAS % ("local(every = 5, delay = 2, outer = nesterov)", "")
+    text = text.replace("width = 8; layers = 1", "width = 16384; layers = 2")
+    text = text.replace("evaluate = 2", "optimizer = adamw(lr = 1e-3)")
+    (file := tmp_path / "a.diamond").write_text(text)
+    assert "\n  does not fit on l4" in call("explain", file)[1]
+    assert "\n  fits on l4" in call("explain", file, "--engine=mesh")[1]
+    peaks = json.loads(call("explain", file, "--format=json")[1])["peak_memory"]
+    assert peaks["estimated"]["bytes"]["exchanging"] > 21 * 2**30
+
+
+@pytest.mark.slow
+def test_stages_state_what_they_offload(call, tmp_path):
+    text = STAGES.replace("evaluate = 30", "offload = optimizer") % THIN
+    (file := tmp_path / "a.diamond").write_text(text)
+    report = json.loads(call("explain", file, "--engine=actors", "--format=json")[1])
+    size = max(8 * row["parameters"] for row in report["hosted_stages"]["stages"])
+    assert f"up to {format_bytes(size)} of optimizer state" in call("explain", file)[1]
+
+
 def test_the_stages_share_their_traces_of_the_model(monkeypatch):
     calls, run = [], Sections._run_marked
     monkeypatch.setattr(Sections, "_run_marked", lambda *x: calls.append(1) or run(*x))

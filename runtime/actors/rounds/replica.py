@@ -135,8 +135,12 @@ class ReplicaStepper:
         # reset.
         if lead := self._ahead.start_round(instruction):
             self.state = lead.pending.state  # frees the state that was kept
+            # No name here may hold the step, or a second attempt at its exchange would
+            # need memory beside the first.
+            metrics, begun = lead.metrics, [lead.pending]
+            del lead
             with profiler.record_step(self.state):
-                return [*lead.metrics, self._finish_step(lead.pending)]
+                return [*metrics, self._finish_step(begun.pop())]
         if instruction.rank in instruction.newcomers:
             self.state = reset_private_state(self.state, self._axis.name)
         elif instruction.newcomers:
@@ -156,6 +160,8 @@ class ReplicaStepper:
         communicate = partial(self._inbox.communicate, meanwhile=self._ahead.work)
         while True:
             group = self._inbox.instruction.group
+            if pending.update and pending.update.group != group:
+                pending = pending._replace(update=None)  # frees it for the new one
             pending = self._island.prepare_exchange(pending, group)
             self._ahead.start_exchange(pending)
             try:
@@ -164,6 +170,7 @@ class ReplicaStepper:
                 )
                 return metrics
             except GroupChangedError:
+                self._ahead.discard()
                 clock = self._inbox.instruction.clock
                 self.is_current &= clock == int(pending.state.step)
                 pending = self._island.postpone_step(pending, clock)

@@ -164,5 +164,8 @@ class RunAhead:
                 pending = pending._replace(state=state)
             state, step_metrics = self._island.finish_step(pending)
             metrics = [*lead.metrics, step_metrics]
+            # Free the last gradients before the next ones are computed.
+            self._lead = None
+            del lead, pending
         self._lead = Lead(metrics, self._island.begin_step(state, batch, forecast.rank))
         return True

@@ -42,8 +42,16 @@ def export_shared_state(state: State, axis: str) -> list[Array]:
 def import_shared_state(state: State, axis: str, shared: Sequence[Array]) -> State:
     """Overwrites the shared part of `state` with arrays from `export_shared_state`."""
     private = find_private_names(state, axis)
-    names = [name for name in leaves.to_arrays(state) if name not in private]
-    return replace_arrays(state, dict(zip(names, shared, strict=True)))
+    own = leaves.to_arrays(state)
+    given = zip([name for name in own if name not in private], shared, strict=True)
+    # Frozen weights are already there, and the device may have no room for a copy.
+    changed = {name: x for name, x in given if not _has_same_bits(own[name], x)}
+    return replace_arrays(state, changed)
+
+
+def _has_same_bits(own: Any, given: Array) -> bool:
+    is_readable = isinstance(own, jax.Array) and not own.is_deleted()
+    return is_readable and np.array(own).tobytes() == given.tobytes()
 
 
 def reset_private_state(state: State, axis: str) -> State:

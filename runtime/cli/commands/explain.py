@@ -219,7 +219,13 @@ def explain(
                 print_note(as_warning(excess))
         if session:
             _check_traffic(session, policies)
-            plan, fits, text, data = _report_mesh(session, machine, certify, device)
+            plan, fits, text, data = _report_mesh(
+                session,
+                machine,
+                certify,
+                device,
+                "mesh" if stages and stages_lead else engine,
+            )
             report = data | report
             if stages and stages_lead:
                 sections += "on the mesh engine, all stages run one program", text, fits
@@ -236,11 +242,16 @@ def explain(
 
 
 def _report_mesh(
-    session: "Session", machine: "Machine | None", certify: bool, device: Any
+    session: "Session",
+    machine: "Machine | None",
+    certify: bool,
+    device: Any,
+    engine: str | None,
 ) -> tuple["Plan", str, str, dict[str, Any]]:
     """Returns the mesh engine's plan, its verdict, and its report as text and for JSON.
 
-    `device` is the accelerator for which `certify` compiles, if there is one.
+    `device` is the accelerator for which `certify` compiles, if there is one. The
+    memory is that on `engine`, or if that is None, on the one that suits the scheme.
     """
     from diamond.compiler.program.peak_memory import describe_peaks
     from diamond.runtime import targets
@@ -254,6 +265,8 @@ def _report_mesh(
         compiled = targets.count_compiled_peaks(session.program, held_out)
     certificate = session.certify() if certify else None
     plan, peaks = explanation.estimate_session(session, machine)
+    engine = explanation.find_engine(scheme, plan, machine, engine)
+    peaks = explanation.adapt_peaks(session, peaks, engine)
     fits = explanation.judge_estimates(session, machine, plan, peaks) if machine else ""
     sections = [explanation.explain_session(session, machine, (plan, peaks))]
     sections.append(describe_link(scheme, session.plan))
@@ -263,8 +276,10 @@ def _report_mesh(
         sections += str(certificate), describe_peaks(compiled, "compiled, not run")
         report["peak_memory"]["compiled"] = _serialize_peaks(compiled)
     if device and machine:
-        size = max(compiled.values())
-        fits = targets.describe_fits(scheme, machine, size, "compiled, not run")
+        # Only the mesh's programs are compiled. What actors add to them is estimated.
+        size = max(explanation.adapt_peaks(session, compiled, engine).values())
+        method = "compiled, not run" if size in compiled.values() else "partly compiled"
+        fits = targets.describe_fits(scheme, machine, size, method)
         has_room = size <= count_usable_bytes(device)
         report["device"] = {"name": str(device), "bytes": size, "fits": has_room}
     if session.student:

@@ -166,6 +166,26 @@ def test_coding_is_counted_where_it_could_exceed_the_memory():
     assert (exact.counts_coding, search.fits(exact)) == (True, False)
 
 
+def test_actors_are_chosen_only_if_their_exchange_fits():
+    rule = "local(every = 8, delay = 7)"
+    text = MLP.replace("; chip = 4", "").replace("; link chip = 100 Gbit/s, 5 us", "")
+    source = Source("a", text + f"replicas over site {{ consistency = {rule} }}")
+
+    def choose(memory, engine=None):
+        machine = replace(A100, memory=int(memory), product_flops=1e9)
+        search = search_file(source, (), Path(), Goal(engine=engine), machine=machine)
+        [best] = search.choose(search.list_candidates())
+        return search.get_run(best).engine, search.fits(best), best.memory
+
+    *roomy, least = choose(A100.memory)
+    assert roomy == ["actors", True]
+    # The lower bound fits here, so only the trace of the exchange rules actors out.
+    *tight, memory = choose(least / 0.89)
+    assert tight == ["mesh", True]
+    assert memory < least
+    assert choose(least / 0.89, "actors")[:2] == ("actors", False)
+
+
 def test_every_number_that_may_be_open_has_values():
     terms = {entry.term for family in FAMILIES.values() for entry in family}
     names = {f.name for t in terms for f in list_fields(t) if f.spec.allows_auto}
