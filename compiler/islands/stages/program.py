@@ -309,7 +309,7 @@ class StageProgram:
                 results = self.average(states, sent, 0, communicate, due)
                 arrays = self.receive(sent, *results).put_into(arrays)
                 del states, results
-            state = State(state.step, *arrays, state.average)
+            state = state._replace(**arrays._asdict())
             del call, gradients, arrays, sent  # The next turn needs their memory.
             jax.block_until_ready(state.params)
 
