@@ -91,6 +91,7 @@ def describe_devices(name: Device, num_devices: int) -> list[jax.Device]:
     describe = _describe_gpus if platform == "gpu" else _describe_tpus
     try:
         return describe(name, num_devices)[:num_devices]
+    # JAX raises the second if no loaded plugin can describe such devices.
     except (RuntimeError, NotImplementedError) as error:
         raise SetupError(
             f"XLA's compiler for `{name}` does not start: {format_reason(error)}; "
