@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import re
+import shlex
 import sys
 import time
 
@@ -30,26 +32,29 @@ def test_the_invitation_alone_is_on_stdout(call, tmp_path):
     assert read_invitation(out).address == "[2001:db8::1]:443"
 
 
-def test_a_site_keeps_its_address_until_it_gets_another(call, tmp_path):
-    def find_address(*options):
-        return read_invitation(call("invite", tmp_path, *options)[1]).address
+def test_a_forgotten_address_is_pointed_out(call, tmp_path):
+    def invite(*options):
+        _, out, err = call("invite", tmp_path, *options)
+        hint = re.search(r"warning: .* `--address (.*)`", err)
+        return read_invitation(out).address, hint and shlex.split(hint[1])[0]
 
+    default = "c.example:7000"
     serve(tmp_path)
-    find_address("--site=0")
-    find_address("--site=1", "--address=b.example:443")
+    invite("--site=0")
+    invite("--site=1", "--address=b.example:443")
     assert call("invite", tmp_path, "--site=1", "--address=0.0.0.0:443")[0] == 2
     call("revoke", tmp_path, "--site=1")
-    serve(tmp_path, "c.example:7000")
-    assert find_address("--site=1") == "b.example:443"
-    assert find_address("--site=0") == "c.example:7000"
-    find_address("--site=1", "--address=[::1]:9000")  # This is the end of a tunnel.
-    err = call("invite", tmp_path, "--site=1")[2]
-    assert "connects to [::1]:9000" in err and "last given for this site" in err
+    serve(tmp_path, default)
+    assert invite("--site=1") == (default, "b.example:443")
+    assert invite("--site=0") == (default, None)
+    assert invite("--site=1", "--address=[::1]:9000") == ("[::1]:9000", None)
+    assert invite("--site=1") == (default, "[::1]:9000")
+    assert invite("--site=0", f"--address={default}") == invite("--site=0")
 
     listing = json.loads((path := tmp_path / "sites/sites.json").read_text())
     del listing["addresses"]
     path.write_text(json.dumps(listing | {"version": 3}))
-    assert find_address("--site=1") == "c.example:7000"
+    assert invite("--site=1") == (default, None)
     path.write_text(json.dumps(listing | {"addresses": {"1": 443}}))
     assert "is damaged" in call("invite", tmp_path, "--site=1")[2]
 

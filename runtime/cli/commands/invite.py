@@ -5,6 +5,7 @@ coordinator and proves that it may take part.
 """
 
 import contextlib
+import shlex
 import time
 from pathlib import Path
 
@@ -33,8 +34,7 @@ WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
     "--address",
     metavar="HOST:PORT",
     help="Where the site finds the coordinator, such as a public name or a tunnel; by "
-    "default, the address last given for this site, or else the one that `serve` "
-    "listens on.",
+    "default, the address that `serve` listens on.",
 )
 @click.option("--name", help="What messages and `status` call the site from now on.")
 @click.option(
@@ -79,8 +79,12 @@ def invite(
     print_note(time.strftime("it expires on %Y-%m-%d %H:%M UTC", time.gmtime(expires)))
     if address is not None:
         return
-    if Authority.open(run).has_address(site):
-        print_note("that address was last given for this site; --address changes it")
+    # By the time that a site needs a new invitation, its address is easily forgotten.
+    if (given := Authority.open(run).find_address(site)) and given != str(target):
+        print_note(
+            "warning: this site was given another address before; if it still needs "
+            f"that one, invite it again with `--address {shlex.quote(given)}`"
+        )
     elif target.is_loopback:
         print_note(
             "only this machine can reach that address; for others, serve with "

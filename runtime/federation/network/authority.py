@@ -2,8 +2,8 @@
 
     authority.key   the random seed of the run's two signing keys
     sites.json      the scheme's name, the default address, and for each site its name,
-                    its certificate, the digests of its invitations, and any address
-                    that they name instead of the default
+                    its certificate, the digests of its invitations, and the last
+                    address that one of them named instead of the default
 
 One signing key signs the certificates, and the other lets a new site pass the TLS
 handshake in order to enrol (see `certificates.py`).
@@ -163,9 +163,9 @@ class Authority:
         """Returns a site's number with its name."""
         return label_sites(self._folder.parent, site)
 
-    def has_address(self, site: int) -> bool:
-        """Returns whether `invite` has ever been given an address for a site."""
-        return site in self._read().addresses
+    def find_address(self, site: int) -> str | None:
+        """Returns the address that `invite` was last given for a site, if any."""
+        return self._read().addresses.get(site)
 
     def record_port(self, port: int) -> None:
         """Puts `port` into the default address of invitations, if that has port 0."""
@@ -184,13 +184,10 @@ class Authority:
 
         The site's present certificate stays valid until the invitation is used. If
         `expires` is not 0, the invitation must be used before that time, in seconds
-        since 1970. Without `name` or `address`, the site keeps the one that it was last
-        given. Sites do not share an address, since each may have a tunnel of its own.
+        since 1970. Without `name`, the site keeps the name that it has.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         with self._editing() as listing:
-            if address is None:
-                address = listing.addresses.get(site)
             target = parse_address(listing.address if address is None else address)
             if address is None and not target.port:
                 raise NotServedError("`diamondc serve` has not opened its port yet")

@@ -229,7 +229,7 @@ def test_a_coordinator_with_another_fingerprint_learns_nothing(run, tmp_path):
         address = other.address
         with pytest.raises(RefusedError, match="not match the invitation's finger"):
             run.enroll(0, address)
-        identity = dataclasses.replace(run.enroll(0, run.address), address=address)
+        identity = dataclasses.replace(run.enroll(0), address=address)
         assert_refused(other, identity, "fingerprint", UnreachableError)
         assert other.notes == []
 

@@ -137,7 +137,7 @@ def test_grpc_does_not_overrule_the_proxy(run, monkeypatch):
     monkeypatch.setenv("no_grpc_proxy", "127.0.0.1")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     with pytest.raises(UnreachableError, match="the proxy cannot be reached"):
-        run.enroll(0, run.address)
+        run.enroll(0)
 
 
 def test_the_route_is_told(monkeypatch):
@@ -183,7 +183,7 @@ def test_a_closed_port_is_named(run):
 
 
 def test_a_silent_port_is_named(run, monkeypatch):
-    identity = run.enroll(0, run.address)
+    identity = run.enroll(0)
     monkeypatch.setattr(site, "ENROLMENT_SECONDS", 0.2)
     with listening(stay_silent) as address:
         with pytest.raises(UnreachableError, match=r"does not answer.*firewall"):

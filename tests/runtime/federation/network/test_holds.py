@@ -105,7 +105,7 @@ def test_an_absent_site_that_was_revoked_is_refused(line):
 
 def test_a_new_connection_ends_the_held_one(line):
     cut_for_an_hour(line)
-    with line.run.connected(line.run.enroll(0, line.run.address)):
+    with line.run.connected(line.run.enroll(0)):
         assert line.number not in line.hub._connections
 
 
