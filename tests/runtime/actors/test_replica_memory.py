@@ -1,6 +1,5 @@
 """The estimate of a replica's memory, against the arrays that a member really holds."""
 
-import gc
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from diamond.runtime.actors.rounds.state_transfer import (
 )
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.training.profiler import Profiler
+from tests.helpers.live_arrays import watch_new_arrays
 
 SCHEME = """
     model mlp {{ width = 256; layers = 2 }}
@@ -50,11 +50,6 @@ CASES = {
     "residuals": (3, "", f"{DILOCO}; compression = int8"),
     "adapters": (3, "adapt = lora(rank = 16)", DELAYED),
 }
-
-
-def count_live_bytes():
-    arrays = jax.live_arrays()
-    return sum({x.unsafe_buffer_pointer(): x.nbytes for x in arrays}.values())
 
 
 def train_alone(session, num_steps):
@@ -97,7 +92,7 @@ def test_a_member_holds_what_is_estimated(name, monkeypatch):
     def watch(function):
         def call(*arguments):
             results = function(*arguments)
-            sizes.append(count_live_bytes() - before)
+            sizes.append(count_live_bytes())
             return results
 
         return call
@@ -107,8 +102,7 @@ def test_a_member_holds_what_is_estimated(name, monkeypatch):
         split_jaxpr, "compile_on_call", lambda *x: watch(compile_on_call(*x))
     )
     monkeypatch.setattr(Island, "_fold_residuals", watch(Island._fold_residuals))
-    gc.collect()
-    before = count_live_bytes()
+    count_live_bytes = watch_new_arrays()
     with pause_collector():
         train_alone(session, num_steps)
     step = count_peak_bytes(plan)

@@ -1,7 +1,5 @@
 """Stages that are programs of their own compute what the mesh engine does."""
 
-import gc
-
 import jax
 import numpy as np
 import optax
@@ -21,6 +19,7 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_code.user_parts import UserParts
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.live_arrays import watch_new_arrays
 from tests.helpers.stages import compile_stages, simulate, write_scheme
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -190,19 +189,13 @@ def test_a_delayed_exchange_holds_what_is_estimated(tmp_path, monkeypatch):
     job, _ = compile_stages(text, tmp_path, None)
     held, run_passes = [], StageStepper._run_passes
 
-    def count_live_bytes():
-        arrays = (x for x in jax.live_arrays() if x.sharding.memory_kind != HOST)
-        shards = (x.data for a in arrays for x in a.addressable_shards)
-        return sum({x.unsafe_buffer_pointer(): x.nbytes for x in shards}.values())
-
     def run_and_count(self, batches):
         sums = run_passes(self, batches)
-        held.append(count_live_bytes() - before)
+        held.append(count_live_bytes())
         return sums
 
     monkeypatch.setattr(StageStepper, "_run_passes", run_and_count)
-    gc.collect()
-    before = count_live_bytes()
+    count_live_bytes = watch_new_arrays()
     # Python does not collect its garbage when a device is full.
     with pause_collector():
         simulate(text, tmp_path, tmp_path / "run")
