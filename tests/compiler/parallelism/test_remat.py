@@ -141,7 +141,9 @@ def test_the_device_has_the_input_of_one_block_at_a_time() -> None:
     x = jnp.ones((64, 8))
 
     def peaks(remat: str) -> list[int]:
-        traced = jax.make_jaxpr(jax.grad(lambda x: _blocks(x, remat)))(x).jaxpr
+        # The estimate leaves out arguments, so the first block's input is computed too.
+        gradient = jax.grad(lambda x: _blocks(x @ jnp.ones((8, 8)), remat))
+        traced = jax.make_jaxpr(gradient)(x).jaxpr
         return [
             estimate_peak_bytes(traced, [], size)
             for size in (count_device_bytes, count_host_bytes)

@@ -253,6 +253,8 @@ def join_and_trace(port: int, rank: int) -> None:
         pretend_h100(),
         mock.patch.object(build, "needs_agreement", lambda mesh: True),
         mock.patch.object(fused, "try_kernel", lambda *_: "it is broken" * rank),
+        # The CPU that stands in for the H100 has no compute capability to ask for.
+        mock.patch.object(fused, "_find_capability", lambda kind: 9),
     ):
         scheme, task, shapes = make_parts("", ZERO)
         program = build.build_program(scheme, task, shapes)

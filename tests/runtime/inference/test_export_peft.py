@@ -73,6 +73,8 @@ def test_transposed_layers_and_a_new_head():
 @pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")
 def test_a_wrapper_loads_whole_and_as_its_decoder():
     save_family("qwen3_5", Path("hub"))
+    # With a template, the import would propose chats, which do not fit in seven tokens.
+    Path("hub/chat_template.jinja").unlink()
     logits, _ = tune()
     assert read_index(Path("tuned")) == read_index(Path("hub"))
     for auto in (hf.AutoModelForCausalLM, hf.AutoModelForImageTextToText):
