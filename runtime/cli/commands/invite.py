@@ -16,6 +16,7 @@ from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.lock import find_owner
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.system.notes import as_warning
 
 # `serve` is often started in the background just before. It gets this long to take its
 # run directory, and from then on as long as it needs.
@@ -82,8 +83,10 @@ def invite(
     # By the time that a site needs a new invitation, its address is easily forgotten.
     if (given := Authority.open(run).find_address(site)) and given != str(target):
         print_note(
-            "warning: this site was given another address before; if it still needs "
-            f"that one, invite it again with `--address {shlex.quote(given)}`"
+            as_warning(
+                "this site was given another address before; if it still needs that "
+                f"one, invite it again with `--address {shlex.quote(given)}`"
+            )
         )
     elif target.is_loopback:
         print_note(
