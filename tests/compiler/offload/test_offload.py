@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import gc
 import re
 import sys
 from collections import Counter
@@ -51,6 +50,7 @@ from diamond.runtime.tasks.task import make_task
 from tests.helpers import compilers
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
+from tests.helpers.live_arrays import watch_new_arrays
 from tests.helpers.shards import (
     MODEL,
     Tokens,
@@ -145,24 +145,13 @@ def _program(offload: str) -> Program:
     return build_program(scheme, task_of(scheme), shapes)
 
 
-def _list_device_buffers() -> dict[int, int]:
-    shards = [
-        shard.data
-        for array in jax.live_arrays()
-        if array.sharding.memory_kind == turns.DEVICE and array.dtype == np.float32
-        for shard in array.addressable_shards
-    ]
-    return {shard.unsafe_buffer_pointer(): shard.nbytes for shard in shards}
-
-
 @pytest.mark.slow
 def test_a_device_never_has_the_model_and_the_copies_are_as_planned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     program = _program("parameters")
     batch = {name: x[:1, :2] for name, x in tokens_at(0).items()}
-    gc.collect()
-    foreign = _list_device_buffers()
+    count_live_bytes = watch_new_arrays()
     held, moved = [], {turns.DEVICE: 0, turns.HOST: 0}
     device_put = jax.device_put
 
@@ -170,8 +159,7 @@ def test_a_device_never_has_the_model_and_the_copies_are_as_planned(
         copies = device_put(arrays, targets)
         if isinstance(arrays, list):
             moved[targets[0].memory_kind] += arrays[0].nbytes
-            buffers = _list_device_buffers()
-            held.append(sum(buffers[key] for key in buffers.keys() - foreign))
+            held.append(count_live_bytes())
         return copies
 
     monkeypatch.setattr(jax, "device_put", watch)
