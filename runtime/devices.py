@@ -256,11 +256,7 @@ def prepare_devices(
     else:
         # A program for a device that is only described could not be loaded again.
         open_cache()
-    # Beside accelerators, one heap for all threads would make the threads that feed the
-    # devices wait for each other. The choice cannot be left until the platform is
-    # known, since XLA's threads get their heaps while the backend starts.
-    if on_cpu or not expects_accelerator():
-        keep_memory()
+    choose_heap(on_cpu=on_cpu)
     visible_ids = os.environ.get(LOCAL_DEVICES_ENV)
     if visible_ids and num_processes == 1:
         # With several processes, `jax.distributed.initialize` does this.
@@ -333,6 +329,20 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
 # The largest multiple of 4 KiB that fits in a C int.
 _MAX_TRIM_BYTES = 2**31 - 2**12
 LARGE_BASE, MAX_BLOCK_BYTES = 2**28, 2**27  # The first counts frozen bytes.
+
+
+def choose_heap(*, on_cpu: bool = False) -> None:
+    """Calls `keep_memory`, unless this process will compute on accelerators.
+
+    A command that connects to others before `prepare_devices` calls this first. The
+    threads of a connection get heaps of their own, and once glibc has more than eight,
+    it ignores a later limit. Each of those heaps then keeps its own freed memory.
+    """
+    # Beside accelerators, one heap for all threads would make the threads that feed the
+    # devices wait for each other. The choice cannot be left until the platform is
+    # known, since XLA's threads get their heaps while the backend starts.
+    if on_cpu or not expects_accelerator():
+        keep_memory()
 
 
 def keep_memory() -> bool:

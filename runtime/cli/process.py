@@ -20,7 +20,7 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure, report_reason
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.devices import claim_gpu_memory
+from diamond.runtime.devices import choose_heap, claim_gpu_memory
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.cluster import find_cluster
@@ -128,6 +128,7 @@ class ProcessOptions:
         with freeze_imports():
             from diamond.runtime.processes.join import join_cluster
 
+        choose_heap()
         report_aborts(heartbeat.set_exit_reason, exit_with_failure)
         try:
             return join_cluster(

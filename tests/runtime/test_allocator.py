@@ -3,8 +3,13 @@
 import subprocess
 import sys
 import textwrap
+from unittest.mock import Mock
 
 import pytest
+
+from diamond.runtime import devices
+from diamond.runtime.cli import process
+from diamond.runtime.processes import join
 
 PROBE = """
     import ctypes
@@ -43,3 +48,13 @@ def test_memory_is_used_again() -> None:
     assert faults("keep") < 100
     assert faults("leave") > 1000
     assert faults("limit") > 1000
+
+
+def test_a_process_of_a_mesh_chooses_its_heap_before_it_connects(monkeypatch):
+    events = []
+    monkeypatch.setattr(devices, "keep_memory", lambda: events.append("kept"))
+    monkeypatch.setattr(join, "join_cluster", lambda *_, **__: events.append("joined"))
+    monkeypatch.setattr(process, "report_aborts", Mock())
+    options = Mock(coordinator="127.0.0.1:7000", num_processes=2, process_id=0)
+    process.ProcessOptions.join(options, "run", Mock())
+    assert events == ["kept", "joined"]

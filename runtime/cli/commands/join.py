@@ -30,7 +30,7 @@ from diamond.runtime.cli.scheme import (
     load_policy,
 )
 from diamond.runtime.cli.site_data import site_data
-from diamond.runtime.devices import claim_gpu_memory
+from diamond.runtime.devices import choose_heap, claim_gpu_memory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
@@ -214,7 +214,8 @@ def join(
 
 
 def _claim_memory(is_local: bool) -> None:
-    """Reserves a GPU's memory, unless the coordinator's address `is_local`."""
+    """Sets up the heap, and reserves a GPU unless the coordinator `is_local`."""
+    choose_heap()
     claim_gpu_memory()
     # Only sites on this machine can reach such an address, and they may share a GPU.
     # Memory that is taken piece by piece fragments, so other sites take theirs at once.

@@ -7,6 +7,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime import devices
 from diamond.runtime.cli.commands import join
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.network.addresses import parse_address
@@ -53,3 +54,13 @@ def test_sites_on_one_machine_reserve_no_memory(monkeypatch, host, given, expect
     join._claim_memory(parse_address(f"{host}:7000").is_loopback)
     assert os.environ.get("XLA_PYTHON_CLIENT_PREALLOCATE") == expected
     assert os.environ["XLA_CLIENT_MEM_FRACTION"] == "0.9"
+
+
+@pytest.mark.parametrize("has_accelerator", [False, True])
+def test_a_site_chooses_its_heap_before_it_connects(monkeypatch, has_accelerator):
+    settings = {}
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(devices, "expects_accelerator", lambda: has_accelerator)
+    monkeypatch.setattr(devices, "_set_malloc", settings.update)
+    join._claim_memory(is_local=False)
+    assert settings.get(devices._ARENA_MAX) == (None if has_accelerator else 1)
