@@ -61,6 +61,8 @@ class CheckpointStore(CheckpointReader):
 
     Attributes:
         best_step: A step that is exempt from rotation, or None. Set by the caller.
+        defers_rotation: Whether a save leaves its old steps for the next save, or
+            `finish_rotation`, to delete. The most steps on disk at once stay the same.
 
     Example:
         >>> import tempfile
@@ -72,6 +74,7 @@ class CheckpointStore(CheckpointReader):
     """
 
     best_step: int | None = None
+    defers_rotation = False
 
     def __init__(
         self,
@@ -86,6 +89,7 @@ class CheckpointStore(CheckpointReader):
         self._frozen = frozen.FrozenWeights(frozen_tensors, peers)
         self._intact_frozen: str | None = None
         self._corrupt_steps: set[int] = set()
+        self._unrotated_step: int | None = None
 
     def recover(self, init: Callable[[], Any] | None = None) -> int | None:
         """Cleans up after a crash and finds the step to resume from.
@@ -240,6 +244,8 @@ class CheckpointStore(CheckpointReader):
             arrays.pop(name, None)
         failure = f"the checkpoint of step {step} could not be written"
         with wrap_io_errors(failure):
+            if self.defers_rotation and len(self.all_steps()) > MAX_TO_KEEP:
+                self._rotate(step, self.best_step)
             if reference.leaves:
                 check = functools.partial(check_frozen, state, step, self._peers)
                 self._save_frozen(reference.directory, frozen_arrays, check)
@@ -254,9 +260,19 @@ class CheckpointStore(CheckpointReader):
             with wrap_io_errors(failure):
                 finish_write()
                 # Rotate after committing, so that a crash never leaves too few steps.
-                self._peers.run_on_first(lambda: self._rotate(step, best_step))
+                if self.defers_rotation:
+                    self._unrotated_step = step
+                else:
+                    self._peers.run_on_first(lambda: self._rotate(step, best_step))
 
         return finish
+
+    def finish_rotation(self) -> None:
+        """Deletes the old steps that the last save has left, if it has left any."""
+        if (step := self._unrotated_step) is not None:
+            self._unrotated_step = None
+            with wrap_io_errors("an old checkpoint could not be deleted"):
+                self._rotate(step, self.best_step)
 
     def _start_write(
         self,

@@ -147,7 +147,11 @@ class Operator:
         self.coordinator.may_change = False
 
     def _give_up_best(self, site):
-        self.world.require(not self.invariants.find_best(), "the best step is not lost")
+        if self.invariants.find_best():
+            # Its holder is in the wrong folder, and comes back with the right one.
+            is_mislaid = self.world.has_struck("forget_checkpoints")
+            self.world.require(is_mislaid, "the best step is not lost")
+            return
         self.world.note_recovery("`keep` is dropped as advised")
         coordinator = self.coordinator
         settings = coordinator.settings

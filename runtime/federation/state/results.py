@@ -73,7 +73,10 @@ def explain_missing_model(result: dict[str, Any], signals: Sequence[int]) -> Exc
         return RunInterruptedError(
             f"stopped; {problem}, and the same command fetches the rest", signals[0]
         )
+    advice = "serve again, and have each join with the run directory that has it"
+    if step < result["steps"]:
+        advice += "; if it is lost, leave out `keep` for the model of the last step"
     return RunError(
         f"{problem}: the sites that have it are away, or their policies have no room "
-        "to send it; serve again, and have them join"
+        f"to send it; {advice}"
     )

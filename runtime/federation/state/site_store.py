@@ -71,6 +71,9 @@ class SiteStore:
     def __init__(self, store: RunStore, program: Program, scheme: Scheme) -> None:
         self._store = store
         self.checkpoints = store.checkpoints
+        # A stage's new checkpoint is of use only once the other stages have theirs.
+        # Until then, the run relies on the step that a rotation would delete.
+        self.checkpoints.defers_rotation = STAGE in store.meta
         self._program = program
         self._place = ReplicaPlace(program)
         self._scheme = scheme

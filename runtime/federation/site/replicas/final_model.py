@@ -104,8 +104,8 @@ def obtain_model(
         if step < finish.steps:
             raise RunError(
                 f"neither this site nor the coordinator has step {step:,}, the best: "
-                "wait for a site that has it and join again, or else serve without "
-                "`keep` for the model of the last step"
+                "join again once a site has come with the run directory that has it, "
+                "or else serve without `keep` for the model of the last step"
             )
         raise RunError(
             "the run has ended without this site, and the coordinator lacks the "

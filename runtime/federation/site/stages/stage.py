@@ -209,6 +209,7 @@ class StageSite:
             links.copies.send(protocol.HasModel(0))
             is_dismissed = isinstance(links.copies.receive(), protocol.Bye)
         require(is_dismissed, "more after the last step")
+        self._store.checkpoints.finish_rotation()
         self._progress.note("the coordinator has the model, and this site only a stage")
         self._state.log_evaluations(finish.result)
         self._state.keep_result(finish.result)
