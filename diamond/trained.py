@@ -26,7 +26,12 @@ from diamond.runtime.storage.files import to_local_path
 @keep_precision()
 @suspend_user_mesh()
 def export(
-    out: str | Path, to: str | Path, *, adapter: bool = False, dtype: str | None = None
+    out: str | Path,
+    to: str | Path,
+    *,
+    adapter: bool = False,
+    dtype: str | None = None,
+    merge_into: str = "rounded",
 ) -> int:
     """Exports the weights of a run.
 
@@ -50,10 +55,13 @@ def export(
             instead be a directory, in the format of `transformers` or timm. A `.csv`
             file gets the table of a model that learns by sums.
         adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
-            then written in the `peft` format.
+            then written in the `peft` format, and a `.gguf` file is for llama.cpp.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's
             trained parameters, regardless of how frozen ones are held. What an
             imported model copies from its download keeps its type by default.
+        merge_into: `"rounded"` adds the adapters to the base as the run has held it,
+            which gives the run's loss. `"original"` adds them to the pretrained files,
+            so that the tuning survives if the export is quantized again.
 
     Returns:
         The training step of the exported weights.
@@ -73,7 +81,7 @@ def export(
         2
     """
     to, out = to_local_path(to), open_to_read(out)
-    return export_weights(out, to, adapter=adapter, dtype=dtype)
+    return export_weights(out, to, adapter=adapter, dtype=dtype, merge_into=merge_into)
 
 
 @keep_precision()

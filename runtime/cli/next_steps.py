@@ -8,7 +8,7 @@ import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Scheme, Transformer
 from diamond.dsl.vocabulary.data import Chats, Text
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
@@ -22,6 +22,8 @@ def print_next_steps(run_dir: Path) -> None:
     from diamond.runtime.hub.pretrained.omitted import OMITTED
 
     run = RunDirectory(run_dir)
+    if run.final_model.list_saved_steps():
+        run = run.final_model
     # The run has succeeded, and must not fail for lack of advice.
     with contextlib.suppress(OSError, ValueError, LookupError, SchemeError):
         meta = run.peek_at_meta(run.list_saved_steps()[-1])
@@ -57,6 +59,8 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
         # A folder for `peft` may have no place for layers that were trained whole.
         target = "adapter.safetensors" if scheme.train.groups else "adapter"
         commands["share its adapters"] = f"export {run} --adapter --to {target}"
+        if isinstance(scheme.model, Transformer) and not scheme.train.groups:
+            commands["use llama.cpp"] = f"export {run} --adapter --to adapter.gguf"
         commands["merge them"] = f"export {run} --to tuned"
     else:
         commands["share its weights"] = f"export {run} --to model.safetensors"

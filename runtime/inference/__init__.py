@@ -10,7 +10,9 @@ jobs follows:
 * `export.py` writes the weights for other libraries. `export_target.py` checks what it
   may overwrite, and `export_torch.py` adds what a PyTorch model needs. For an imported
   model, `export_published.py` restores the download's form, and `export_peft.py`
-  converts the adapters.
+  converts the adapters. `export_gguf.py` writes adapters for llama.cpp,
+  `export_files.py` collects the tokenizer and the configs, and `original_base.py` reads
+  the weights that a run has rounded.
 
 `merging.py` decodes a packed base and adds the adapters to it, and `placement.py` puts
 the weights on a device.

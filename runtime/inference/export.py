@@ -1,16 +1,19 @@
 """Exports the trained weights of a run, for `diamondc export` and `diamond.export`.
 
 The output is a single safetensors file or, for a transformer or an imported model, a
-directory that `transformers`, timm or `peft` (for LoRA adapters) can load. The training
-data and the original devices are not needed. An imported model's directory is completed
-from its download, and a run of served stages may need its pretrained model, unless only
-the adapters are exported.
+directory that `transformers`, timm or `peft` (for LoRA adapters) can load. A
+transformer's adapters can also become a GGUF file. The training data and the original
+devices are not needed. An imported model's directory is completed from its download,
+and a run of served stages needs its pretrained model, unless only the adapters are
+exported.
 
 The tensors are `Deferred`: each is read, merged and cast only as it is written.
 """
 
 import contextlib
+import importlib.util
 import json
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,17 +21,17 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
+from diamond.compiler.parallelism.layers.packing import FORMATS
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.vocabulary.data import Chats, Text, get_variables
+from diamond.dsl.vocabulary.data import Chats
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, get_folder
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.old_formats import FORMAT_1_MARKER
-from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import (
     Failure,
     InvalidSchemeError,
@@ -36,24 +39,18 @@ from diamond.runtime.failures import (
     format_reason,
 )
 from diamond.runtime.hub.pretrained.hugging_face import (
-    format_json,
-    parse_json_without_code,
     write_adapter,
     write_files,
     write_hugging_face,
     write_peft,
 )
-from diamond.runtime.hub.pretrained.pretrained_files import (
-    GENERATION_CONFIG,
-    GENERIC_TOKENIZER,
-    ORIGIN_KEY,
-    TOKENIZER_CONFIG,
-    decode_files,
-    find_end_tokens,
-    match_tokenizer,
+from diamond.runtime.inference import (
+    export_files,
+    export_peft,
+    export_target,
+    export_torch,
+    original_base,
 )
-from diamond.runtime.hub.pretrained.start import TOKENIZER
-from diamond.runtime.inference import export_peft, export_target, export_torch
 from diamond.runtime.inference import export_published as published
 from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.predict import open_predictor
@@ -62,10 +59,12 @@ from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.privacy.promise import read_promise
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.weights.lazy import show_progress
 from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
+MERGE_TARGETS = "rounded", "original"
 # A name with one of these endings asks for a format, and any other names a directory.
 FILE_ENDINGS = (
     *(SUFFIX, ".safetensor", ".pt", ".pth", ".bin", ".ckpt", ".gguf", ".onnx", ".h5"),
@@ -79,6 +78,7 @@ def export_weights(
     *,
     adapter: bool = False,
     dtype: str | None = None,
+    merge_into: str = "rounded",
     warn: LogFn = warn_user,
     note: LogFn = no_log,
 ) -> int:
@@ -89,11 +89,13 @@ def export_weights(
 
     Args:
         run_dir: Run directory.
-        to: A `.safetensors` file, or a Hugging Face directory. Only the files of an
-            earlier export are replaced or deleted.
+        to: A `.safetensors` file, a Hugging Face directory, or with `adapter` a `.gguf`
+            file. Only the files of an earlier export are replaced or deleted.
         adapter: Whether to export only the LoRA adapters and what else was trained.
             By default, they are merged into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None means that of the trained weights.
+        merge_into: `"rounded"` for the frozen weights as the run has held them, or
+            `"original"` for those of the pretrained files; see `original_base.py`.
         warn: Is told what the export lacks, and what else its user must know.
         note: Is told the progress of a long export, and how to load adapters.
 
@@ -106,11 +108,24 @@ def export_weights(
         InvalidSchemeError: If `transformers` has no matching architecture, or a weight
             overflows `dtype`.
         DataError: If a file of an imported model's download is missing or changed.
-        ValueError: If `dtype` is unknown.
+        ValueError: If `dtype` or `merge_into` is unknown.
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
+    if merge_into not in MERGE_TARGETS:
+        choices = " or ".join(MERGE_TARGETS)
+        raise ValueError(f"`merge_into` must be {choices}, not {merge_into!r}")
+    if adapter and merge_into == "original":
+        raise SetupError("`--adapter` merges nothing: omit it or `--merge-into`")
+    is_gguf = to.suffix.lower() == ".gguf"
+    if is_gguf and not adapter:  # Reading the run may download the whole base.
+        raise SetupError(
+            "only adapters are written as GGUF: add `--adapter`, or export to a "
+            "directory, which llama.cpp's `convert_hf_to_gguf.py` converts"
+        )
     run = read_run(run_dir, needs_base=not adapter, defers=True, note=note)
+    if merge_into == "original":
+        run = original_base.restore_original_base(run, note)
     scheme = run.scheme
     if to.suffix.lower() == ".csv":
         if adapter or dtype:
@@ -139,10 +154,8 @@ def export_weights(
         export_target.check_spares_base(run, to)
     except (OSError, RuntimeError) as error:  # The latter is a loop of links.
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
-    if is_file and to.suffix != SUFFIX:
-        hint = ": llama.cpp's `convert_hf_to_gguf.py` converts an exported directory"
-        hint = hint if to.suffix == ".gguf" else ""
-        raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory{hint}")
+    if is_file and to.suffix != SUFFIX and not is_gguf:
+        raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
     if not is_file and isinstance(scheme.model, Transformer) and scheme.model.boundary:
         raise InvalidSchemeError(
             f"a Hugging Face directory cannot express the `bottleneck` of "
@@ -175,7 +188,12 @@ def export_weights(
             f"write a {SUFFIX} file, or export the merged model"
         )
     with _explain_errors(run, to, dtype):
-        if is_file:
+        if is_gguf:
+            _check_gguf(run, run_dir, to, warn)
+            from diamond.runtime.inference.export_gguf import write_gguf_adapter
+
+            write_gguf_adapter(run, tensors, to, metadata=metadata, note=note)
+        elif is_file:
             export_target.check_file(to)
             write_tensors(to, _prepare(to, tensors, note), metadata)
         elif adapter and lora and is_imported:
@@ -194,12 +212,58 @@ def export_weights(
         _warn_of_own_chat_files(run, warn)
     if adapter:
         export_target.warn_of_changed_base(run, warn)
-    if "base" in notes:
+    if not adapter and lora and lora.base in FORMATS:
+        note(_describe_merge(run, lora.base, merge_into))
+    elif "base" in notes and not is_gguf:
         note(
             f"the adapters were trained on a base that was rounded to {notes['base']}: "
             "load it likewise, or export the merged model without `--adapter`"
         )
     return run.step
+
+
+def _check_gguf(run: TrainedRun, run_dir: Path, to: Path, warn: LogFn) -> None:
+    """Raises unless `export_gguf.py` can be imported, and knows the run's model."""
+    scheme = run.scheme
+    if folder := get_folder(scheme.model):
+        export = ["diamondc", "export", str(run_dir), "--adapter", "--to", "adapter"]
+        base = ["--base", f"{folder}/{DOWNLOAD_FOLDER}"]
+        if hub_model := find_hub_model(scheme):
+            base = ["--base-model-id", hub_model.repo]
+        convert = ["convert_lora_to_gguf.py", "adapter", *base, "--outfile", str(to)]
+        raise SetupError(
+            "an imported model's adapters need llama.cpp's own converter, which takes "
+            f"PyTorch but no weights:\n  {shlex.join(export)}\n"
+            f"  python {shlex.join(convert)}"
+        )
+    if not isinstance(scheme.model, Transformer):
+        raise SetupError(f"GGUF is for a `transformer`: write a {SUFFIX} file")
+    if not importlib.util.find_spec("gguf"):
+        command = format_extra_command("data")
+        raise SetupError(f"{to} needs the package `gguf`: install it with `{command}`")
+    tokenizer = getattr(scheme.data, "tokenizer", None)
+    if tokenizer and Path(tokenizer).parent != Path(scheme.train.pretrained or ""):
+        warn(
+            f"llama.cpp takes the base's tokenizer, and not `{tokenizer}`: if the two "
+            "differ, convert a merged export with `convert_hf_to_gguf.py` instead"
+        )
+
+
+def _describe_merge(run: TrainedRun, base: str, merge_into: str) -> str:
+    """Says what a merged export is good for, if the run has quantized its base."""
+    if merge_into == "original":
+        return (
+            "merged into the original weights, which suits quantizing the model again; "
+            f"its loss may differ from that of the run, which held them in {base}"
+        )
+    way_out = (
+        "--adapter" if original_base.find_obstacle(run) else "--merge-into original"
+    )
+    return (
+        f"merged into the weights as rounded to {base}, so this model has the run's "
+        f"loss; quantizing it to {base} again can erase the tuning, so export with "
+        f"`{way_out}` for that"
+    )
 
 
 def _prepare(to: Path, tensors: Tensors, note: LogFn) -> Tensors:
@@ -239,19 +303,18 @@ def _write_model_directory(
     model = run.scheme.model
     if get_folder(model):
         files = export_torch.collect_library_files(run, tensors)
-        ending = _add_turn_end(run, files)
         index: dict[str, str] = {}
         if download := published.open_download(run, warn, note):
             tensors, index, is_coded = published.publish_tensors(run, download, cast)
             files = published.publish_files(run, download, files, is_coded)
-        files |= ending
+        files = export_files.align_chat_files(run, files)
         stale = export_target.find_stale_files(run, to, files, index.values())
         write_files(to, index or SINGLE_FILE, _prepare(to, tensors, note), files, notes)
     elif isinstance(model, Transformer) and (
         model.experts or not find_experts(run.scheme)
     ):
-        files = _collect_config_files(run)
-        files |= _add_turn_end(run, files)
+        files = export_files.collect_config_files(run)
+        files = export_files.align_chat_files(run, files)
         # A run does not keep these, so they are copied if the base is still there.
         if isinstance(base := export_target.read_origin(run).get("path"), str):
             files |= export_target.read_documents(Path(base))
@@ -286,80 +349,3 @@ def _explain_errors(run: TrainedRun, to: Path, dtype: str | None) -> Iterator[No
         raise InvalidSchemeError(f"cannot export `{name}`: {error}") from error
     except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
-
-
-def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
-    """Returns the tokenizer and config files to ship with the weights, by name."""
-    data = run.scheme.data
-    tokenizer = data.tokenizer if isinstance(data, Text) else None
-    preprocessing = run.read_preprocessing(is_required=tokenizer is not None)
-    files = {}
-    pretrained_files = decode_files(preprocessing.get("pretrained", {}))
-    if isinstance(data, Text) and tokenizer is not None:
-        settings: dict[str, Any] = dict(GENERIC_TOKENIZER)
-        if isinstance(data.separator, int):
-            from tokenizers import Tokenizer  # This library is an optional dependency.
-
-            vocabulary = Tokenizer.from_str(preprocessing["tokenizer"])
-            settings["eos_token"] = vocabulary.id_to_token(data.separator)
-        elif data.separator is not None:
-            settings["eos_token"] = data.separator
-        files[TOKENIZER] = preprocessing["tokenizer"].encode()
-        # A coordinator keeps its base's files before it knows the sites' tokenizer.
-        if TOKENIZER in pretrained_files:
-            pretrained_files = match_tokenizer(pretrained_files, files[TOKENIZER])
-        files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
-        if not pretrained_files and preprocessing.get("separator") is not None:
-            text = json.dumps({"eos_token_id": preprocessing["separator"]}) + "\n"
-            files[GENERATION_CONFIG] = text.encode()
-    # The files of a pretrained base model take precedence over the generated ones.
-    files |= pretrained_files
-    # A run of format 1 keeps the end tokens that its release exported.
-    is_format_1 = FORMAT_1_MARKER.items() <= preprocessing.items()
-    if pretrained_files and ORIGIN_KEY in preprocessing and not is_format_1:
-        files |= _add_end_token(pretrained_files, preprocessing.get("separator"))
-        files |= _name_special_tokens(files)
-    if TOKENIZER_CONFIG in files:
-        # Do not pass on settings that would make `transformers` load remote code.
-        settings = parse_json_without_code(files[TOKENIZER_CONFIG])
-        text = json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
-        files[TOKENIZER_CONFIG] = text.encode()
-    return files
-
-
-def _add_turn_end(run: TrainedRun, files: dict[str, bytes]) -> dict[str, bytes]:
-    """Returns a generation config that also stops where a run's answers ended."""
-    if not isinstance(run.scheme.data, Chats) or TOKENIZER not in files:
-        return {}
-    with explain_missing_library("chats", "jinja2"):
-        from diamond.runtime.hub.chats.end_token import find_turn_end
-    return _add_end_token(files, find_turn_end(files, get_variables(run.scheme.data)))
-
-
-def _add_end_token(files: dict[str, bytes], separator: int | None) -> dict[str, bytes]:
-    """Returns a generation config that also stops where the training texts ended."""
-    end_tokens = find_end_tokens(files)
-    if separator is None or separator in end_tokens:
-        return {}
-    if GENERATION_CONFIG in files:
-        settings = parse_json_without_code(files[GENERATION_CONFIG])
-    else:  # Once this file exists, `transformers` no longer looks in the other.
-        config = parse_json_without_code(files.get(CONFIG, b"{}"))
-        settings = {
-            k: config[k] for k in ("bos_token_id", "pad_token_id") if k in config
-        }
-    settings["eos_token_id"] = [*end_tokens, separator]
-    return {GENERATION_CONFIG: format_json(settings)}
-
-
-def _name_special_tokens(files: dict[str, bytes]) -> dict[str, bytes]:
-    """Gives a generic tokenizer the tokens that the base's own class would supply."""
-    settings = parse_json_without_code(files.get(TOKENIZER_CONFIG, b"{}"))
-    if TOKENIZER not in files or not GENERIC_TOKENIZER.items() <= settings.items():
-        return {}
-    config = parse_json_without_code(files.get(CONFIG, b"{}"))
-    for token in parse_json_without_code(files[TOKENIZER]).get("added_tokens", []):
-        for key in ("bos_token", "eos_token"):
-            if token["id"] == config.get(f"{key}_id"):
-                settings.setdefault(key, token["content"])
-    return {TOKENIZER_CONFIG: format_json(settings)}

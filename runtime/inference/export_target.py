@@ -197,7 +197,7 @@ def warn_of_changed_base(run: TrainedRun, warn: LogFn) -> None:
     with contextlib.suppress(*_NO_WEIGHTS):  # The base may be on another machine.
         if not (path.is_file() or path.is_dir()):
             return
-        if root := _find_root(run, name, path):
+        if root := find_root(run, name, path):
             base = BaseWeights(run.scheme, root, no_log)
             has_changed = bool(find_change(base, read_pin(run.directory)))
         else:
@@ -214,7 +214,7 @@ def _list_usual_roots(run: TrainedRun) -> list[Path]:
     return [Path.cwd(), *run.directory.resolve().parents]
 
 
-def _find_root(run: TrainedRun, name: str, base: Path) -> Path | None:
+def find_root(run: TrainedRun, name: str, base: Path) -> Path | None:
     """Returns a folder from which `name` leads to `base`, if one can be found.
 
     The scheme's folder has the cached digests, which spare minutes of hashing. It need

@@ -132,7 +132,7 @@ def read_run(
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
     `run_dir` may also be the directory of one of the run's checkpoints, which is then
-    read instead.
+    read instead. A stage of a pipeline has a model only once it has got the adapters.
 
     Diverged replicas are averaged. If the scheme sets `average`, the weights averaged
     over training steps are used instead of the raw parameters.
@@ -148,7 +148,8 @@ def read_run(
         SetupError: If there is no usable checkpoint, or an ensemble is not allowed.
     """
     run_dir, named_step = split_checkpoint(run_dir)
-    run = RunDirectory(run_dir)
+    run = _choose_directory(RunDirectory(run_dir), named_step)
+    run_dir = run.path
     reader = CheckpointReader(run.checkpoints)
     if named_step is not None and named_step not in (steps := [*reader.all_steps()]):
         if named_step in list_archived_at_sites(run_dir):
@@ -172,7 +173,8 @@ def read_run(
     if STAGE in meta:
         raise SetupError(
             f"{run_dir} holds only one stage of a pipeline: use the run directory of "
-            "`diamondc serve`, which has the whole model once the run has ended"
+            "`diamondc serve`, which has the whole model once the run has ended; "
+            "any adapters also come here when `join` ends"
         )
     check_option_support([Option.READING], meta["fields"]["engine"], SetupError)
     scheme = read_saved_scheme(meta, run_dir)
@@ -204,6 +206,23 @@ def read_run(
     narrow = find_narrow(reader, step, tensors)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
     return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, (*others,), narrow)
+
+
+def _choose_directory(run: RunDirectory, named_step: int | None) -> RunDirectory:
+    """Returns the final model inside a stage's run directory, or else that itself."""
+    steps = run.final_model.list_saved_steps()
+    if not steps or named_step not in (None, *steps):
+        return run
+    last_step = max(run.list_saved_steps(), default=0)
+    if named_step is None and last_step > steps[-1]:
+        meta = CheckpointReader(run.final_model.checkpoints).metadata(steps[-1])
+        # Under `keep`, the result may be older than the end of its own run.
+        if last_step > read_saved_scheme(meta, run.path).train.steps:
+            warn_user(
+                f"{run.path} has the adapters of step {steps[-1]:,}, and the run has "
+                "gone on since: the new ones come when `join` ends"
+            )
+    return run.final_model
 
 
 def _warn_of_later_inputs(reader: CheckpointReader, step: int, run_dir: Path) -> None:

@@ -18,6 +18,7 @@ checkpoints/    saved training states
 blocks/         checksums of the blocks read from large data files
 profile/        JAX's traces of a few steps, from `--profile`
 sites/          keys: a coordinator's, with its list of sites, or a site's own
+final-model/    at a stage of a served pipeline, a nested run with all stages' adapters
 student-*/      nested runs that distill an ensemble
 """
 
@@ -119,6 +120,11 @@ class RunDirectory:
     def profile(self) -> Path:
         """Directory with the traces of `--profile`."""
         return self.path / "profile"
+
+    @property
+    def final_model(self) -> "RunDirectory":
+        """The nested run in which a stage keeps the adapters of the whole pipeline."""
+        return RunDirectory(self.path / "final-model")
 
     def list_saved_steps(self) -> tuple[int, ...]:
         """Returns the complete checkpoint steps, oldest first, unverified."""

@@ -156,6 +156,7 @@ def test_the_last_lines_suit_the_model(tmp_path):
     tuned, _ = load_text(write_chat_project(tmp_path))
     text = "\n".join(describe_next_steps(tuned, Path("my run")))
     assert "sample 'my run' --chat" in text and "--adapter" in text
+    assert "export 'my run' --adapter --to adapter.gguf" in text
     plain, _ = load_text("model mlp { width = 8 }; data digits { batch = 8 }")
     [_, line] = describe_next_steps(plain, RUN)
     assert line.endswith("export runs/crew --to model.safetensors")

@@ -19,6 +19,7 @@ from diamond.runtime.system.notes import as_warning
     epilog=options.format_examples(
         "diamondc export runs/digits --to digits.safetensors",
         "diamondc export runs/tuned --to tuned-llama",
+        "diamondc export runs/tuned --adapter --to tuned.gguf",
     )
 )
 @click.argument("run", type=options.RunToRead(file_okay=False))
@@ -27,8 +28,9 @@ from diamond.runtime.system.notes import as_warning
     required=True,
     type=options.LocalPath(),
     metavar="FILE|DIR",
-    help="The .safetensors file to write, a directory for transformers or timm, or "
-    "a .csv file for the table of a model that learns by sums.",
+    help="The .safetensors file to write, a directory for transformers or timm, a "
+    ".gguf file of adapters for llama.cpp, or a .csv file for the table of a model "
+    "that learns by sums.",
 )
 @click.option(
     "--adapter",
@@ -41,10 +43,23 @@ from diamond.runtime.system.notes import as_warning
     help="Cast the weights to this dtype; by default, that of the trained parameters, "
     "but what an imported model copies from its download keeps its type.",
 )
+@click.option(
+    "--merge-into",
+    type=click.Choice(["rounded", "original"]),
+    default="rounded",
+    show_default=True,
+    help="Add the adapters to the base as the run has rounded it, which gives the "
+    "run's loss, or to the pretrained files, for a model that will be quantized again.",
+)
 @plugins
 @options.output_format
 def export(
-    run: Path, to: Path, adapter: bool, dtype: str | None, output_format: str
+    run: Path,
+    to: Path,
+    adapter: bool,
+    dtype: str | None,
+    merge_into: str,
+    output_format: str,
 ) -> None:
     """Write the weights of a run to a file.
 
@@ -53,8 +68,8 @@ def export(
     Replicas that differ are averaged. The run's data and devices are not needed. To
     start another run from the file, set train.pretrained to its path.
 
-    Adapters are merged into the base as the run has rounded it. The weights are
-    converted one tensor at a time, so the model need not fit in memory.
+    Adapters are merged into the base. The weights are converted one tensor at a time,
+    so the model need not fit in memory.
 
     The directory of an imported model has the files and the tensors of its download,
     and copies whatever the run has not changed. That needs the imported folder.
@@ -72,8 +87,20 @@ def export(
     def warn(text: str) -> None:
         print_note(as_warning(text))
 
+    def note(text: str) -> None:
+        prose, _, commands = text.partition("\n")
+        print_note(prose)
+        if commands:
+            click.echo(commands, err=True)  # A wrapped command could not be pasted.
+
     step = export_weights(
-        run, to, adapter=adapter, dtype=dtype, warn=warn, note=print_note
+        run,
+        to,
+        adapter=adapter,
+        dtype=dtype,
+        merge_into=merge_into,
+        warn=warn,
+        note=note,
     )
     if output_format == "json":
         print_json({"step": step, "file": str(to)})

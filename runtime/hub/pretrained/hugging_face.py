@@ -375,11 +375,31 @@ def write_adapter(
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None
+    hf_tensors = convert_adapters(model, adapter, tensors)
+    modules = set()
+    for name in hf_tensors:
+        module = name.removeprefix("base_model.model.").partition(".lora_")[0]
+        # `transformers` 5 fuses the experts and may rename the mixture. `peft` follows
+        # that only for last names, and would skip these layers under their paths. All
+        # blocks have the same adapters, so a last name selects no layer too many.
+        is_mixture = model.experts and f".{name_mixture(model)[0]}." in module
+        keeps_path = adapter.targets and not is_mixture
+        modules.add(module if keeps_path else module.split(".")[-1])
+    config = {
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base or scheme.train.pretrained,
+        "target_modules": sorted(modules),
+        "fan_in_fan_out": model.positions == "learned",
+    }
+    write_peft(directory, adapter, hf_tensors, config | name_hub_base(scheme), notes)
+
+
+def convert_adapters(model: Transformer, adapter: Lora, tensors: Tensors) -> Tensors:
+    """Returns the factors among `tensors` with the names and the layouts of `peft`."""
     # The embedding may be left out, and nothing that is written depends on its size.
     model = replace(model, vocabulary=model.vocabulary or 2)
     build_config(model)  # raises if `transformers` has no such architecture
     hf_tensors: Tensors = {}
-    modules = set()
     for mapping in map_params(model):
         path = mapping.name.removesuffix(".kernel")
         if f"{path}.{ADAPTER_KEY}.a" not in tensors or mapping.fan_in is None:
@@ -389,24 +409,12 @@ def write_adapter(
         # Fused projections, such as q, k and v, share A and each take a slice of B.
         # Each expert has an A of its own.
         a_copies = [each for each in a for _ in range(len(b_slices) // len(a))]
-        # `transformers` 5 fuses the experts and may rename the mixture. `peft` follows
-        # that only for last names, and would skip these layers under their paths. All
-        # blocks have the same adapters, so a last name selects no layer too many.
-        is_mixture = model.experts is not None and ".mlp." in path
-        keeps_path = adapter.targets and not is_mixture
         for name, a_copy, b in zip(mapping.hf_names, a_copies, b_slices, strict=True):
             module = name.removesuffix(".weight")
-            modules.add(module if keeps_path else module.split(".")[-1])
             prefix = f"base_model.model.{module}"
             hf_tensors[f"{prefix}.lora_A.weight"] = a_copy.T
             hf_tensors[f"{prefix}.lora_B.weight"] = b.reshape(len(b), -1).T
-    config = {
-        "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base or scheme.train.pretrained,
-        "target_modules": sorted(modules),
-        "fan_in_fan_out": model.positions == "learned",
-    }
-    write_peft(directory, adapter, hf_tensors, config | name_hub_base(scheme), notes)
+    return hf_tensors
 
 
 def name_hub_base(scheme: Scheme) -> dict[str, str]:

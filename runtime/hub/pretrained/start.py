@@ -44,6 +44,7 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
+from diamond.runtime.hub.pretrained.rounding import warn_of_erased_tuning
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.slots import Slot, fill_slots, find_slots
 from diamond.runtime.models.adapters import is_adapter_param
@@ -264,6 +265,8 @@ def _replace_initial_values(
         note(f"initialized anew, and not from `{source}`: {format_names(random)}")
     tensors = {**tensors, **kept}
     formats = {name: _list_formats(x) for name, x in tensors.items()}
+    floats = {name: tensors[name] for name in slots if formats[name] == {"floats"}}
+    warn_of_erased_tuning(floats, task.packings, source, note)
     rounded = []
     for name in slots:
         if packing := task.packings.get(name.replace(".", "/")):

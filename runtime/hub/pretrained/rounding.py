@@ -1,0 +1,65 @@
+"""Warns if holding pretrained weights in few bits would erase a tuning that they have.
+
+Adapters that were merged into a rounded base leave each value close to a level of its
+format, and rounding again puts it back (see `inference/original_base.py`). The values
+show this, whichever program has merged them: rounding changes them, but by much less
+than it changes ordinary ones.
+"""
+
+from collections.abc import Mapping
+
+import ml_dtypes
+import numpy as np
+
+from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.runtime.system.notes import NoteFn, as_warning
+from diamond.runtime.weights.lazy import LazyTensor, release_pages
+
+# Only so many outputs of each kernel are read.
+NUM_SAMPLED_ROWS = 16
+# Fewer values could lie close to the levels by chance.
+MIN_VALUES = 256
+# Below this share of the usual error, rounding removes about half of an update or more.
+MAX_ERROR_RATIO = 0.7
+
+
+def warn_of_erased_tuning(
+    tensors: Mapping[str, LazyTensor],
+    packings: Mapping[str, Packing],
+    source: str,
+    note: NoteFn,
+) -> None:
+    """Warns once if any of `tensors`, which are named by dotted paths, is affected."""
+    for name, tensor in tensors.items():
+        packing = packings.get(name.replace(".", "/"))
+        if packing and packing.format in FORMATS and _is_near_levels(tensor, packing):
+            warning = (
+                f"`{source}` seems to have a tuning that was merged into weights in "
+                f"{packing.format}, and `base = {packing.format}` rounds much of it "
+                "away: go on from its adapters with `lora(start = ...)`, or export it "
+                "again with `--merge-into original`"
+            )
+            note(as_warning(warning))
+            return
+
+
+def _is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
+    """Returns whether a kernel lies close to a format's levels, but not on them."""
+    rank = len(tensor.shape)
+    *outer, inner = packing.order_dims(rank)[: -packing.input_dims]
+    # The sample is the kernel's first rows, whose values share scales as in the whole.
+    region = [slice(1) if dim in outer else slice(None) for dim in range(rank)]
+    region[inner] = slice(NUM_SAMPLED_ROWS)
+    stored = np.asarray(tensor[tuple(region)])
+    values = stored.astype(np.float32)
+    release_pages(tensor)
+    if values.size < MIN_VALUES or not (values.any() and np.isfinite(values).all()):
+        return False
+    noise = np.random.default_rng(0).uniform(0.8, 1.2, values.shape).astype(np.float32)
+    error, usual_error = (
+        np.linalg.norm(packing.unpack(packing.pack(x)) - x) / np.linalg.norm(x)
+        for x in (values, values * noise)
+    )
+    # Decoded weights without any tuning miss their levels too, by their own rounding.
+    own_error = max(float(ml_dtypes.finfo(stored.dtype).eps) / 3, 1e-6)
+    return bool(own_error < error < MAX_ERROR_RATIO * usual_error)

@@ -1,0 +1,219 @@
+"""Writes the adapters of the built-in transformer as a GGUF file, for llama.cpp.
+
+llama.cpp adds such a file to any GGUF of the pretrained model, however that is
+quantized. So the export needs neither the base's weights nor PyTorch. The file has no
+place for a chat template or an end token, which the printed command therefore supplies.
+
+A layer's factors are `a`, of shape `[rank, inputs]`, and `b`, of `[outputs, rank]`.
+"""
+
+import json
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.data import Chats, get_variables
+from diamond.dsl.vocabulary.hub.hugging_face import build_config
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.base_model import name_base
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.hub.chats.template import read_settings
+from diamond.runtime.hub.pretrained.hugging_face import convert_adapters
+from diamond.runtime.hub.pretrained.hugging_face_params import name_mixture
+from diamond.runtime.inference import export_files, export_target
+from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.models.adapters import is_adapter_param
+from diamond.runtime.storage.files import open_atomic
+from diamond.runtime.storage.outputs import check_replaceable
+from diamond.runtime.weights.safetensors import Tensors
+
+# These are llama.cpp's names for the families of `transformers`.
+ARCHITECTURES = {
+    "llama": gguf.MODEL_ARCH.LLAMA,
+    "mistral": gguf.MODEL_ARCH.LLAMA,
+    "mixtral": gguf.MODEL_ARCH.LLAMA,
+    "qwen2": gguf.MODEL_ARCH.QWEN2,
+    "qwen3": gguf.MODEL_ARCH.QWEN3,
+    "qwen3_moe": gguf.MODEL_ARCH.QWEN3MOE,
+    "gpt2": gguf.MODEL_ARCH.GPT2,
+}
+# Diamond's own metadata has this prefix, by which an earlier export is recognized too.
+KEY_PREFIX = "diamond."
+_WAY_OUT = (
+    "export the merged model to a directory, and convert that with llama.cpp's "
+    "`convert_hf_to_gguf.py`"
+)
+
+
+def write_gguf_adapter(
+    run: TrainedRun,
+    tensors: Tensors,
+    to: Path,
+    *,
+    metadata: Mapping[str, str],
+    note: LogFn,
+) -> None:
+    """Writes the adapters and any chat template, and tells `note` how to use them.
+
+    Args:
+        run: A run of the built-in transformer, with adapters.
+        tensors: What it has trained, by dotted path.
+        to: The file. The template gets the same name, with `.jinja` added.
+        metadata: Further entries for the file.
+        note: Receives the command for llama.cpp.
+
+    Raises:
+        ValueError: If llama.cpp's adapters cannot express what was trained.
+        SetupError: If a file of either name is not from an export.
+    """
+    model = run.scheme.model
+    lora = run.scheme.train.adapt
+    assert isinstance(model, Transformer) and lora is not None
+    if whole := sorted(name for name in tensors if not is_adapter_param(name)):
+        raise ValueError(
+            f"an adapter for llama.cpp has no place for {format_names(whole, 3)}, "
+            f"which the run has trained whole: {_WAY_OUT}"
+        )
+    factors = rename_factors(model, convert_adapters(model, lora, tensors))
+    files = export_files.collect_chat_files(run)
+    template = _choose_template(run, files)
+    template_path = to.with_name(f"{to.name}.jinja")
+    check_replaceable(to, "export", _is_export)
+    if template:
+        check_replaceable(
+            template_path,
+            "export",
+            lambda path: path.read_bytes() == template or _is_export(to),
+        )
+    export_target.check_space(to, factors)
+    _write_file(to, model, factors, alpha=lora.alpha, metadata=metadata)
+    command = ["llama-server", "-m", "BASE.gguf", "--lora", _quote_entry(str(to))]
+    if template:
+        with open_atomic(template_path) as file:
+            file.write(template)
+        command += ["--jinja", "--chat-template-file", str(template_path)]
+    command += _list_options(run, files)
+    base = name_base(run.scheme) or "the frozen weights"
+    note(f"to use them, with any GGUF of {base} as BASE.gguf:\n  {shlex.join(command)}")
+
+
+def rename_factors(model: Transformer, factors: Tensors) -> Tensors:
+    """Turns tensors with the names and the layouts of `peft` into llama.cpp's."""
+    architecture = _find_architecture(model)
+    names = gguf.get_tensor_name_map(architecture, model.layers)
+    _, gate, up, down = name_mixture(model)
+    roles = {gate: "gate", up: "up", down: "down"}
+    num_heads = {"q_proj": model.heads, "k_proj": model.kv_heads or model.heads}
+    renamed = {}
+    experts: dict[str, dict[int, NDArray[Any]]] = defaultdict(dict)
+    for key, factor in factors.items():
+        layer, side, _ = key.removeprefix("base_model.model.").rsplit(".", 2)
+        suffix = f"weight.{side.lower()}"
+        if match := re.search(r"(\d+)\.\w+\.experts\.(\d+)\.(\w+)$", layer):
+            block, expert, role = match.groups()
+            name = f"blk.{block}.ffn_{roles[role]}_exps.{suffix}"
+            experts[name][int(expert)] = factor
+            continue
+        count = num_heads.get(layer.rpartition(".")[2])
+        if count and side == "lora_B" and architecture == gguf.MODEL_ARCH.LLAMA:
+            factor = _interleave_halves(factor, count)
+        renamed[f"{names[layer]}.{suffix}"] = factor
+    for name, by_index in experts.items():
+        renamed[name] = np.stack([by_index[index] for index in sorted(by_index)])
+    return renamed
+
+
+def _find_architecture(model: Transformer) -> gguf.MODEL_ARCH:
+    # The embedding is not exported, and the family does not depend on its size.
+    config = build_config(replace(model, vocabulary=model.vocabulary or 2))
+    return ARCHITECTURES[config["model_type"]]
+
+
+def _interleave_halves(rows: NDArray[Any], num_heads: int) -> NDArray[Any]:
+    """Orders the outputs of queries or keys for the rotary embedding of a Llama.
+
+    llama.cpp rotates neighboring values of a head together, whereas `transformers`
+    pairs its two halves. A file in the wrong order loads too, but is another model.
+    """
+    halves = rows.reshape(num_heads, 2, -1, rows.shape[-1])
+    return halves.swapaxes(1, 2).reshape(rows.shape)
+
+
+def _write_file(
+    to: Path,
+    model: Transformer,
+    factors: Tensors,
+    *,
+    alpha: float,
+    metadata: Mapping[str, str],
+) -> None:
+    writer = gguf.GGUFWriter(None, gguf.MODEL_ARCH_NAMES[_find_architecture(model)])
+    writer.add_type(gguf.GGUFType.ADAPTER)
+    writer.add_string(gguf.Keys.Adapter.TYPE, "lora")
+    writer.add_float32(gguf.Keys.Adapter.LORA_ALPHA, alpha)
+    for key, text in metadata.items():
+        writer.add_string(KEY_PREFIX + key, text)
+    for name, factor in factors.items():
+        # llama.cpp has no products in fp64, and `gguf` knows bf16 only by its own name.
+        dtype = np.float32 if factor.dtype == np.float64 else None
+        is_bf16 = factor.dtype.name == "bfloat16"
+        writer.add_tensor(
+            name,
+            np.ascontiguousarray(factor, dtype),
+            raw_dtype=gguf.GGMLQuantizationType.BF16 if is_bf16 else None,
+        )
+    with open_atomic(to) as file:
+        try:
+            writer.write_header_to_file(Path(file.name))
+            writer.write_kv_data_to_file()
+            writer.write_tensors_to_file()
+        finally:
+            writer.close()
+
+
+def _is_export(path: Path) -> bool:
+    return f"{KEY_PREFIX}step" in gguf.GGUFReader(path).fields
+
+
+def _choose_template(run: TrainedRun, files: Mapping[str, bytes]) -> bytes | None:
+    """Returns the run's chat template, since a published GGUF often has another."""
+    if not isinstance(run.scheme.data, Chats):
+        return None
+    (default, for_tools), _ = read_settings(files)
+    # Only a base can have a second one for tools, which a file would displace.
+    return str(default).encode() if default == for_tools else None
+
+
+def _list_options(run: TrainedRun, files: Mapping[str, bytes]) -> list[str]:
+    """Returns the options with which llama.cpp prompts and stops as in training."""
+    data = run.scheme.data
+    options = []
+    overrides = []
+    if (end_token := export_files.find_end_token(run, files)) is not None:
+        # The base's own end token stays, since the template may refer to it.
+        overrides.append(f"tokenizer.ggml.eot_token_id=int:{end_token}")
+    if isinstance(data, Chats):
+        if data.template:
+            # Training has put no token before the template's text.
+            overrides.append("tokenizer.ggml.add_bos_token=bool:false")
+        if variables := get_variables(data):
+            options += ["--chat-template-kwargs", json.dumps(variables)]
+    if overrides:
+        options += ["--override-kv", ",".join(overrides)]
+    return options
+
+
+def _quote_entry(path: str) -> str:
+    """Protects a path from llama.cpp, which reads `--lora` as a row of CSV."""
+    if "," not in path and '"' not in path:
+        return path
+    return '"' + path.replace('"', '""') + '"'

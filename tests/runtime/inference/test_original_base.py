@@ -1,0 +1,97 @@
+"""A tuning survives another rounding if it is merged into the original weights."""
+
+import json
+import shutil
+from dataclasses import replace
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+import diamond
+from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.hub.pretrained.rounding import warn_of_erased_tuning
+from diamond.runtime.inference.export import export_weights
+from diamond.runtime.weights.safetensors import read_tensors
+from tests.helpers.model_folders import damage_tensor, write_chat_project
+
+UP = "model.layers.1.mlp.up_proj"
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    root = tmp_path_factory.mktemp("nf4")
+    overrides = ["train.adapt=lora(rank = 3, alpha = 6, base = nf4)"]
+    scheme, _ = load_text(write_chat_project(root), overrides=overrides)
+    diamond.run(scheme, root / "run", root=root)
+    return root, scheme
+
+
+def test_the_update_is_added_to_the_pretrained_files(project, tmp_path):
+    root, _ = project
+    # The base is neither in the current folder nor in one above the run.
+    run = shutil.copytree(root / "run", tmp_path / "run")
+    diamond.export(run, tmp_path / "merged", merge_into="original")
+    diamond.export(run, tmp_path / "peft", adapter=True)
+    factors = read_tensors(tmp_path / "peft/adapter_model.safetensors")
+    a, b = (factors[f"base_model.model.{UP}.lora_{x}.weight"] for x in "AB")
+    original = read_tensors(root / "base")[f"{UP}.weight"]
+    update = read_tensors(tmp_path / "merged")[f"{UP}.weight"] - original
+    assert np.abs(update).max() > 1e-5
+    np.testing.assert_allclose(update, 2 * b @ a, atol=1e-7)
+
+
+@pytest.mark.parametrize("target", ["rounded", "original"])
+def test_the_export_and_the_next_run_say_what_rounding_does(project, target):
+    root, scheme = project
+    notes = []
+    export_weights(root / "run", root / target, merge_into=target, note=notes.append)
+    second = replace(scheme, train=replace(scheme.train, pretrained=target))
+    open_session(second, root, note=notes.append)
+    advice = [note for note in notes if "--merge-into original" in note]
+    assert len(advice) == (2 if target == "rounded" else 0)
+
+
+def test_only_the_weights_that_the_run_began_with_are_used(project, tmp_path):
+    root = shutil.copytree(project[0], tmp_path / "moved")
+    inputs = json.loads((root / "run/inputs.json").read_text())
+    inputs["pretrained_origin"]["path"] = str(root / "base")
+    (root / "run/inputs.json").write_text(json.dumps(inputs))
+    damage_tensor(root / "base", f"{UP}.weight")
+    with pytest.raises(SetupError, match="differs from the weights"):
+        diamond.export(root / "run", tmp_path / "a", merge_into="original")
+    (root / "base/model.safetensors").unlink()
+    with pytest.raises(DataError, match=r"original weights.*lacks `model"):
+        diamond.export(root / "run", tmp_path / "a", merge_into="original")
+    with pytest.raises(SetupError, match="merges nothing"):
+        diamond.export(root / "run", root / "a", adapter=True, merge_into="original")
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_warning_comes_if_an_update_is_lost(name):
+    packing = Packing(name, dim=-2, block=32)
+
+    def round_values(kernel):
+        return packing.unpack(packing.pack(kernel))
+
+    def warns(kernel):
+        notes = []
+        warn_of_erased_tuning({"w": kernel}, {"w": packing}, "tuned", notes.append)
+        return bool(notes)
+
+    def measure_surviving(base, update):
+        change = round_values(base + update) - round_values(base)
+        return np.vdot(change, update) / np.vdot(update, update)
+
+    original, noise = np.random.default_rng(0).normal(size=(2, 576, 67)).astype("f")
+    rounded = round_values(original)
+    error = np.std(rounded - original)
+    small = noise * error / 10
+    large = noise * error * 3
+    assert measure_surviving(rounded, small) < 0.5 and warns(rounded + small)
+    assert measure_surviving(original, small) > 0.9 and not warns(original + small)
+    assert measure_surviving(rounded, large) > 0.9 and not warns(rounded + large)
+    assert not warns(rounded) and not warns(rounded.astype(ml_dtypes.bfloat16))
