@@ -87,6 +87,7 @@ class Handover:
         self._refused: set[int] = set()  # sites that were told that there is no model
         self._inputs: list[bytes] = []  # JSON on how to prepare the model's inputs
         self._last_seen = time.monotonic()
+        self._supplies_model = False
 
     def run(
         self,
@@ -100,12 +101,14 @@ class Handover:
 
         Args:
             collect: Saves the model, whose arrays it gets from `fetch`.
-            read: Returns the saved model, if the sites are whole replicas. Such a site
-                may lack the model, because it was slow, disconnected or invited later.
-                It may also decline to send it, and a revoked one is not waited for.
+            read: Returns the saved model, if the sites are to get it. A stage has only
+                its own adapters. A replica may lack the model, because it was slow,
+                disconnected or invited later. It may also decline to send it, and a
+                revoked one is not waited for.
         """
         record = self._record
         gateway = self.gateway
+        self._supplies_model = read is not None
         # No step is at stake any more, and an upload also goes on in a new connection.
         gateway.hub.end_holds()
         if away := self._list_missing() - {x.site for x in gateway.list_ready()}:
@@ -128,7 +131,7 @@ class Handover:
                         self._refused.add(connection.site)
                         gateway.send(connection, protocol.Decline())
                 self.receive(range(self._spec.num_sites))
-        if read and record.has_model and (left := sorted(self._list_missing())):
+        if read and record.has_model and (left := sorted(self._list_unserved())):
             names = gateway.label(*left)
             gateway.note(
                 f"the model has not reached site {names}: serve again for that"
@@ -188,14 +191,18 @@ class Handover:
         self._inputs.append(text)
         return True
 
-    def _list_missing(self) -> set[int]:
+    def _list_unserved(self) -> set[int]:
         """Returns the sites that have yet to leave in order."""
-        hub = self.gateway.hub
         stages = set(range(self._spec.num_sites))
-        sites = hub.list_sites() if self._are_replicas else stages
-        if not self._awaits_absent:
-            sites = {connection.site for connection in self.gateway.list_ready()}
+        sites = self.gateway.hub.list_sites() if self._are_replicas else stages
         return sites - {*self._record.served, *self._refused}
+
+    def _list_missing(self) -> set[int]:
+        """Returns those of the unserved sites that are waited for."""
+        sites = self._list_unserved()
+        if not self._awaits_absent:
+            sites &= {connection.site for connection in self.gateway.list_ready()}
+        return sites
 
     def _await_holder(
         self, sites: Collection[int]
@@ -241,7 +248,7 @@ class Handover:
                 # The answers are accepted out of order, since a slow site may first
                 # send the remaining messages of its last round.
                 connection.owed.allow(Expected(protocol.HasModel.kind, _SIZE_FIELD))
-                if self._are_replicas:
+                if self._supplies_model:
                     connection.owed.allow(Expected(protocol.SendModel.kind))
                 gateway.send(connection, self._finish)
         if (event := gateway.receive(POLL_SECONDS)) is None:

@@ -28,8 +28,9 @@ time after SiteReady, and a site may end with Fail at any time.
 
 If the sites are the stages of a pipeline, the steps follow
 `actors/rounds/step_scheduler.py`. Their checkpoints travel as `copies/protocol.py`
-describes. So does each stage of the final model after HasModel, and Bye comes once the
-whole model is saved. A stage that takes direct routes sends OfferAddress before
+describes. So does each stage of the final model, and the reply to HasModel or
+SendModel comes once the whole model is saved. A stage sends SendModel for the adapters
+(`copies/adapters.py`). A stage that takes direct routes sends OfferAddress before
 SiteReady, and Routes at any time after it. Once any site listens, it gets Neighbors,
 and each Train as an InstructionDelta.
 
@@ -136,6 +137,8 @@ class Offer(Message, kind="scheme"):
         revision: The revision of the coordinator's record; see `state/timeline.py`.
         starts: The starts that the record lists, if any.
         saved_step: The step of the latest checkpoint in the record, or 0.
+        asks_for_data: Whether the stages' data may change, and must be described again.
+        adapters: The size and digest of each file in the `start` of `lora`, if any.
         plugins: The digest of each plugin by its name. No code is ever sent.
     """
 
@@ -155,6 +158,8 @@ class Offer(Message, kind="scheme"):
     revision: int | None = field(default=None, kw_only=True)
     starts: list[TrainingStart] | None = field(default=None, kw_only=True)
     saved_step: int | None = field(default=None, kw_only=True)
+    asks_for_data: bool | None = field(default=None, kw_only=True)
+    adapters: Any = field(default=None, kw_only=True)
     plugins: dict[str, Any] = field(kw_only=True)
 
 

@@ -114,7 +114,7 @@ class _Site:
         self._spool = spool
         self._backoff = 1.0
         self._training: ReplicaSite | StageSite | None = None
-        self._max_bytes = 0  # the most that the arrays of one message may have
+        self._max_bytes = 0  # This limits the arrays of a message before training.
 
     def attend_until_finished(self) -> dict[str, Any]:
         """Returns the run's result, after as many connections as it takes."""
@@ -199,7 +199,8 @@ class _Site:
         return repeat_in_background(check, HANG_SECONDS, ignore=OSError)
 
     def _check_size(self, header: dict[str, Any], layouts: Layouts) -> None:
-        if count_bytes(layouts) > self._max_bytes:
+        training = self._training
+        if count_bytes(layouts) > (training.max_bytes if training else self._max_bytes):
             raise ValueError("sent larger arrays than the plan has")
 
     def _attend(self, link: MeteredLink) -> dict[str, Any]:
@@ -215,7 +216,6 @@ class _Site:
         # No run between machines has format 1, whose rules also read hidden files.
         rules = CURRENT if offer.format == 1 else find_rules(offer.format)
         self._training = self._training or self._prepare(link, rules)
-        self._max_bytes = self._training.max_bytes
         return self._training.attend(link)
 
     def _check_offer(self, offer: protocol.Offer, link: Link) -> None:
