@@ -74,7 +74,8 @@ With `compression`, a codec C replaces both y and dx on their way between two st
 The backward pass thus treats the rounding of y as the identity. A message is what one
 device has of one microbatch, and each entry of its last dim is a channel of a token.
 
-    rotated(bits)    2 to 8 bits for a value; its own page has the equations
+    rotated(bits)    2 to 8 bits for a value, which may differ by cut and direction;
+                     its own page has the equations
     int8(block)      as between replicas, but no block spans two tokens
     cast(to)         as between replicas, but for types other than bf16 each token is
                      first scaled by a power of two, which takes one more byte
@@ -100,6 +101,7 @@ optional in the other papers.
 
 import functools
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -131,6 +133,7 @@ from diamond.compiler.parallelism.stages.ticks import Instructions, split_ticks
 from diamond.compiler.plan import MeshAxis, iter_strategy_axes
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.queries.stages import has_token_bits, select_cut
 
 
 def count_microbatches(axes: Sequence[MeshAxis]) -> int:
@@ -246,21 +249,52 @@ def _send_to_neighbors(
     all stages, and these take different branches.
     """
 
-    def send(x: jax.Array, offset: int) -> Any:
+    def send(x: jax.Array, offset: int, activations: jax.Array | None = None) -> Any:
         if codec is None:
             return group.shift(x, offset, wrap=wrap)
-        message = encode_message(codec, x, is_gradient=offset < 0)
-        message = group.shift(message, offset, wrap=wrap)
-        return decode_message(codec, message, x, is_gradient=offset < 0)
+        is_gradient = offset < 0
+        received = None
+        # Messages of different sizes need a permute each.
+        routes = _route_cuts(codec, group.size, is_gradient=is_gradient, wrap=wrap)
+        for own, pairs in routes.items():
+            message = encode_message(
+                own, x, is_gradient=is_gradient, activations=activations
+            )
+            message = group.permute(message, pairs)
+            decoded = decode_message(own, message, x, is_gradient=is_gradient)
+            if received is None:
+                received = decoded
+            else:
+                targets = jnp.array([target for _, target in pairs], jnp.int32)
+                received = jnp.where(jnp.any(targets == group.rank), decoded, received)
+        return received
 
     inputs, gradients = carry.inputs, carry.gradients
     if "activation" in outbox:
         received = send(outbox["activation"], 1)
         inputs = write_slot(inputs, received, tick["F"].receive_slot)
     if "gradient" in outbox:
-        received = send(outbox["gradient"], -1)
+        # What has just arrived may have taken this slot in `inputs`.
+        x = carry.inputs[tick["B"].input_slot] if has_token_bits(codec) else None
+        received = send(outbox["gradient"], -1, activations=x)
         gradients = write_slot(gradients, received, tick["B"].receive_slot)
     return carry._replace(inputs=inputs, gradients=gradients)
+
+
+def _route_cuts(
+    codec: StageCodec, num_stages: int, *, is_gradient: bool, wrap: bool
+) -> dict[StageCodec, list[tuple[int, int]]]:
+    """Returns the distinct codecs of one direction, with their pairs of ranks."""
+    routes: dict[StageCodec, list[tuple[int, int]]] = {}
+    for cut in range(num_stages if wrap else num_stages - 1):
+        own = select_cut(codec, cut)
+        if isinstance(own, vocabulary.Rotated) and own.gradient_bits:
+            # Cuts share a permute if they differ only in the other direction.
+            backward = vocabulary.Rotated(gradient_bits=own.gradient_bits)
+            own = backward if is_gradient else replace(own, gradient_bits=None)
+        after = (cut + 1) % num_stages
+        routes.setdefault(own, []).append((after, cut) if is_gradient else (cut, after))
+    return routes
 
 
 def _select_local_variables(

@@ -24,7 +24,7 @@ from diamond.compiler.plan.messages import (
 from diamond.compiler.plan.step_ranges import count_union, intersect_steps
 from diamond.compiler.plan.transports import Transport, estimate_mean_seconds
 from diamond.compiler.plan.work import Work
-from diamond.dsl.vocabulary import Call, Population, Rows
+from diamond.dsl.vocabulary import Call, Pipeline, Population, Rows
 from diamond.dsl.vocabulary.queries.traits import list_periods
 
 # Names of the two `MemoryItem`s that are not persistent device state: the first is only
@@ -331,7 +331,7 @@ class Plan:
         """Yields the same for the parallelism strategies, on the busiest device."""
         for traffic in select_busiest_traffic(self.traffic):
             if axis.name in traffic.axes:
-                yield from Counter(traffic.messages).items()
+                yield from _count_busiest(axis, traffic.messages).items()
         if self.copies and self.steps and isinstance(axis.strategy, Population):
             num_rounds = (self.steps - 1) // axis.strategy.every
             yield self.copies[0], len(self.copies) * num_rounds / self.steps
@@ -341,6 +341,25 @@ class Plan:
         yield from self.iter_strategy_rates(axis)
         for exchange in self.exchanges:
             yield from self.iter_exchange_rates(exchange, axis)
+
+
+def _count_busiest(axis: MeshAxis, messages: tuple[Message, ...]) -> Counter[Message]:
+    """Counts the messages of the device that sends or receives the most."""
+    counts = Counter(messages)
+    # A pipeline has a permute for each direction, and more only if its cuts differ in
+    # their bits. A device then takes part in just some of them.
+    routes = {message.pairs for message in counts if message.pairs}
+    if not isinstance(axis.strategy, Pipeline) or len(routes) <= 2:
+        return counts
+
+    def select(rank: int, end: int) -> Counter[Message]:
+        own = {pairs for pairs in routes if any(pair[end] == rank for pair in pairs)}
+        return Counter(
+            {x: n for x, n in counts.items() if not x.pairs or x.pairs in own}
+        )
+
+    loads = (select(rank, end) for rank in range(axis.size) for end in (0, 1))
+    return max(loads, key=lambda load: sum(x.operand_bytes for x in load.elements()))
 
 
 # The `(name, pattern)` of every exchange that is active at one step. It is hashable

@@ -26,6 +26,8 @@ TITLES = {
     "pipeline_compression": "Pipeline codecs: how activations are encoded",
 }
 INDEX = "README"
+# These files have a page, although an argument of another term selects them.
+_VARIANTS = ("token_bits",)
 _LABEL = re.compile(
     r"^(Cost|Special cases|Defaults|Pitfalls|References)([:,])", re.MULTILINE
 )
@@ -55,7 +57,7 @@ def _files(family: str) -> list[Path]:
     """Returns the files of a family; beside the strategies stands what they share."""
     found = sorted((COMPILER / FOLDERS[family]).glob("*.py"))
     if family in ("strategy", "boundary", "pipeline_compression"):
-        return [file for file in found if find_term(file.stem, family)]
+        return [x for x in found if find_term(x.stem, family) or x.stem in _VARIANTS]
     return [file for file in found if file.stem != "__init__"]
 
 

@@ -36,6 +36,8 @@ def report_auto(span: Span, field: Field, target: Target, ctx: Context) -> Inval
     )
     can_omit = not field.is_required and target.path[-1] == target.name
     omit_hint = f", or omit `{target.name}` to use its default" if can_omit else ""
+    if target.path[0] == "parallelism" and {"bits", "gradient_bits"} & {*target.path}:
+        omit_hint = ", or leave all bits of a `pipeline` open with `compression = auto`"
     return ctx.report(
         "D034",
         f"{target} is `auto`, but the planner cannot choose {what}",

@@ -192,6 +192,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     sequence.check_token_count,
     sequence.check_head_count,
     pipeline.check_listed_blocks,
+    pipeline.check_listed_bits,
     pipeline.check_block_count,
     pipeline.check_narrow_cuts,
     pipeline.check_interleaving,

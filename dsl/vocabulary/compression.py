@@ -300,6 +300,20 @@ class Rotated(Term):
 
     Example:
         >>> codec = Rotated(bits=4)
+        >>> for_three_stages = Rotated(bits=4, gradient_bits=(1, 3))
     """
 
-    bits: int = arg("bits per value", default=4, minimum=2, maximum=8, allows_auto=True)
+    bits: int | tuple[int, ...] = arg(
+        "bits per value; a list has one number for each cut between two stages",
+        default=4,
+        minimum=2,
+        maximum=8,
+        allows_auto=True,
+    )
+    gradient_bits: float | tuple[float, ...] | None = arg(
+        "mean bits per value of the gradients, whose tokens then get bits by their "
+        "weight; a list has one number for each cut. By default, all tokens get `bits`",
+        default=None,
+        exclusive_minimum=0,
+        maximum=8,
+    )

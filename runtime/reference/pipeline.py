@@ -16,6 +16,7 @@ mean over n microbatches, and C rounds a multiple of an array differently.
 """
 
 import functools
+import itertools
 from collections.abc import Callable
 from operator import itemgetter
 from types import SimpleNamespace
@@ -38,6 +39,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.dsl.vocabulary.plugins import PluginCodec
+from diamond.dsl.vocabulary.queries.stages import select_cut
 from diamond.runtime.reference import batches
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.compression import absmax, cast, own, rotated
@@ -48,8 +50,16 @@ from diamond.runtime.reference.vectors import Array, Tree
 _BLOCKS = "blocks"  # The key of the stacked blocks among a model's layers.
 
 
-def round_trip(codec: Cast | Int8 | Rotated, x: Array, *, is_gradient: bool) -> Array:
+def round_trip(
+    codec: Cast | Int8 | Rotated,
+    x: Array,
+    *,
+    is_gradient: bool,
+    activations: Array | None = None,
+) -> Array:
     """Returns what the next stage decodes of one message, in its shape and dtype.
+
+    Under `gradient_bits`, a gradient needs its `activations`, as they were decoded.
 
     Example:
         >>> x = np.array([[1000.0, 1.0], [3e-9, 1e-9]])
@@ -63,7 +73,11 @@ def round_trip(codec: Cast | Int8 | Rotated, x: Array, *, is_gradient: bool) -> 
     # Zeros and non-finite values take their course without a warning, as on a device.
     with np.errstate(all="ignore"):
         if isinstance(codec, Rotated):
-            decoded = rotated.round_trip(codec, tokens, is_gradient=is_gradient)
+            if activations is not None:
+                activations = activations.reshape(tokens.shape)
+            decoded = rotated.round_trip(
+                codec, tokens, is_gradient=is_gradient, activations=activations
+            )
         elif isinstance(codec, Int8):
             padded = np.pad(tokens, ((0, 0), (0, -width % codec.block)))
             decoded = absmax.round_trip(codec, padded.ravel(), BlockContext())
@@ -136,16 +150,10 @@ def _compute_loss(
         for stage, count in enumerate(stage_blocks)
         for offset in range(count // pipeline.chunks)
     ]
-    send = functools.partial(
-        _send, pipeline.compression, count_devices(scheme, Sequence)
-    )
+    cuts = itertools.count()
 
-    count = _count_summed_microbatches(scheme, pipeline)
-    cross = jax.custom_vjp(lambda x: send(x, False))
-    cross.defvjp(
-        lambda x: (send(x, False), None),
-        lambda _, dx: (send(dx / count, True) * count,),
-    )
+    def cross(x: jax.Array) -> jax.Array:
+        return _cross_cut(scheme, pipeline, next(cuts), x)
 
     ends, end_vars, block_vars = _drop_blocks(params), None, None
     if variables is not None:
@@ -184,6 +192,24 @@ def _compute_loss(
     return (metrics.pop("loss") + sum(aux_losses), metrics), new_variables
 
 
+def _cross_cut(scheme: Scheme, pipeline: Pipeline, cut: int, x: jax.Array) -> jax.Array:
+    """Returns what arrives of `x` at a cut, and codes its gradient on the way back."""
+    codec = select_cut(pipeline.compression, cut)
+    send = functools.partial(_send, codec, count_devices(scheme, Sequence))
+    count = _count_summed_microbatches(scheme, pipeline)
+
+    def forward(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+        decoded = send(x, activations=x, is_gradient=False)
+        return decoded, decoded
+
+    def backward(decoded: jax.Array, dx: jax.Array) -> tuple[jax.Array]:
+        return (send(dx / count, activations=decoded, is_gradient=True) * count,)
+
+    cross = jax.custom_vjp(lambda x: forward(x)[0])
+    cross.defvjp(forward, backward)
+    return cross(x)
+
+
 def _count_summed_microbatches(scheme: Scheme, pipeline: Pipeline) -> int:
     """Returns n, by which a microbatch's gradient is divided before it is sent.
 
@@ -216,7 +242,14 @@ def _stack(*rows: jax.Array) -> jax.Array:
     return jax.lax.concatenate([row[None] for row in rows], 0)
 
 
-def _send(codec: Any, num_senders: int, x: jax.Array, is_gradient: bool) -> jax.Array:
+def _send(
+    codec: Any,
+    num_senders: int,
+    x: jax.Array,
+    *,
+    activations: jax.Array,
+    is_gradient: bool,
+) -> jax.Array:
     """Applies `round_trip` within a traced function."""
     shape, dtype = x.shape, x.dtype
     # One sender's array need not have a dim of tokens.
@@ -227,15 +260,21 @@ def _send(codec: Any, num_senders: int, x: jax.Array, is_gradient: bool) -> jax.
             [own.round_trip_tokens(codec, p) for p in parts], dim
         )
 
-    def code(octets: Any) -> Array:
+    def split(octets: Any) -> list[Array]:
         values = np.ascontiguousarray(octets).view(dtype).reshape(shape)
-        messages = np.split(values, num_senders, axis=dim)
-        decoded = [round_trip(codec, m, is_gradient=is_gradient) for m in messages]
+        return np.split(values, num_senders, axis=dim)
+
+    def code(octets: Any, context: Any) -> Array:
+        decoded = [
+            round_trip(codec, message, is_gradient=is_gradient, activations=own)
+            for message, own in zip(split(octets), split(context), strict=True)
+        ]
         return np.concatenate(decoded, dim).ravel().view(np.uint8).reshape(octets.shape)
 
     # The values pass as bytes, because the callback may run on a thread on which fp64
     # is not enabled, and JAX would round them there.
     octets = jax.lax.bitcast_convert_type(x, np.uint8)
+    context = jax.lax.bitcast_convert_type(activations, np.uint8)
     like = jax.ShapeDtypeStruct(octets.shape, octets.dtype)
-    octets = jax.pure_callback(code, like, octets, vmap_method="sequential")
+    octets = jax.pure_callback(code, like, octets, context, vmap_method="sequential")
     return jax.lax.bitcast_convert_type(octets, dtype)

@@ -71,6 +71,7 @@ class StagePart(NamedTuple):
         form: Empty if the model's blocks are equal. Otherwise it has the shapes that
             enter and leave the stage, and the length of the code of each of its slices.
         unread: Those of its parameters outside the blocks that no stage reads.
+        stage: Its place in the pipeline, from 0.
     """
 
     blocks: range
@@ -81,6 +82,7 @@ class StagePart(NamedTuple):
     room: int = 0
     form: tuple[Any, ...] = ()
     unread: frozenset[str] = frozenset()
+    stage: int = 0
 
     @property
     def slices(self) -> range:
@@ -304,7 +306,9 @@ def _iter_parts(hosted: HostedPipeline, counts: Sequence[int]) -> Iterator[Stage
     """Yields the parts that have so many blocks, still without their parameters."""
     for stage, stop in enumerate(itertools.accumulate(counts)):
         blocks, room = range(stop - counts[stage], stop), find_room(hosted, stage)
-        yield StagePart(blocks, stage == 0, stage == len(counts) - 1, room=room)
+        yield StagePart(
+            blocks, stage == 0, stage == len(counts) - 1, room=room, stage=stage
+        )
 
 
 def _recall_counts(hosted: HostedPipeline, num_blocks: int) -> tuple[int, ...]:

@@ -32,7 +32,7 @@ from diamond.compiler.islands.stages.delayed import (
     select_deferred,
     select_sending,
 )
-from diamond.compiler.islands.stages.passes import StagePasses
+from diamond.compiler.islands.stages.passes import StagePasses, find_codec
 from diamond.compiler.islands.stages.program import StagePlan, plan_stage
 from diamond.compiler.islands.stages.traffic import (
     count_shared_bytes,
@@ -60,7 +60,9 @@ from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.task import BatchShapes, Task, make_zeros, resize_batch
+from diamond.dsl.vocabulary import Rotated
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.stages import find_listed_bits
 
 
 class StageEstimate(NamedTuple):
@@ -214,14 +216,22 @@ class StageEstimator:
         # Under `remat`, a stage keeps no products, and so its room plays no part.
         room = part.room if plan.remat == "none" else 0
         place = part.is_first, part.is_last, room, part.form
-        kind = hosted.pipeline.compression, place, frozenset(tensors.items())
+        traced = hosted if self._devices else _even_out_bits(hosted)
+        kind = traced.pipeline.compression, place, frozenset(tensors.items())
         if kind not in self._estimates:
-            tracer = self._make_tracer(hosted, part, own, plan)
+            tracer = self._make_tracer(traced, part, own, plan)
             estimate = tracer.estimate(self._device is None, self._counts_coding)
             estimate = tracer.compile(estimate) if self._devices else estimate
             shared = count_shared_bytes(hosted, plan, tracer.passes, parts, stage)
             self._estimates[kind] = estimate._replace(shared=shared)
-        return self._estimates[kind]._replace(part=part, plan=plan)
+        # Stages that share a trace may still differ in the bits of their messages.
+        (_, answer), (sent, _) = self._trace_ends(hosted, part)
+        return self._estimates[kind]._replace(
+            part=part,
+            plan=plan,
+            activations=_select_replica(hosted, sent),
+            gradients=_select_replica(hosted, answer),
+        )
 
     def _make_tracer(
         self, hosted: HostedPipeline, part: StagePart, own: Task, plan: Plan
@@ -238,18 +248,44 @@ class StageEstimator:
         self._passes.setdefault(passes.keeps_inputs, passes)
         if self._microbatches is None:  # A weighted loss traces all blocks for these.
             self._microbatches = trace_microbatches(context, passes, shapes)
+        messages = self._microbatches, *self._trace_ends(hosted, part)
+        return _StageTracer(context, passes, hosted, shapes, messages, part)
 
-        def trace_cut(block: int) -> Any:
-            # Between equal blocks, all cuts have the same messages.
-            key = hosted.pipeline.compression, block if part.form else None
+    def _trace_ends(self, hosted: HostedPipeline, part: StagePart) -> tuple[Any, Any]:
+        """Like `StagePasses.trace_ends`, but traces each kind of cut only once."""
+        passes = next(iter(self._passes.values()))  # Any stage knows all cuts.
+
+        def trace_cut(cut: int, block: int) -> Any:
+            codec = find_codec(hosted, cut)
+            # Between equal blocks, all cuts have the same arrays.
+            key = codec, block if part.form else None
             if key not in self._cuts:
-                self._cuts[key] = passes.trace_cut(self._microbatches, block)
+                self._cuts[key] = passes.trace_cut(self._microbatches, block, codec)
             return self._cuts[key]
 
-        before = ([], []) if part.is_first else trace_cut(part.blocks.start)
-        after = ([], []) if part.is_last else trace_cut(part.blocks.stop)
-        messages = self._microbatches, before, after
-        return _StageTracer(context, passes, hosted, shapes, messages, part)
+        blocks = part.blocks
+        before = ([], []) if part.is_first else trace_cut(part.stage - 1, blocks.start)
+        after = ([], []) if part.is_last else trace_cut(part.stage, blocks.stop)
+        return before, after
+
+
+def _even_out_bits(hosted: HostedPipeline) -> HostedPipeline:
+    """Returns the pipeline whose trace stands for all choices of bits by cut.
+
+    The bits hardly change the work of coding, and the planner tries many of them.
+    """
+    codec = hosted.pipeline.compression
+    if isinstance(codec, Rotated) and (codec.gradient_bits or find_listed_bits(codec)):
+        codec = replace(codec, bits=4, gradient_bits=4 if codec.gradient_bits else None)
+    return hosted._replace(pipeline=replace(hosted.pipeline, compression=codec))
+
+
+def _select_replica(hosted: HostedPipeline, message: list[Any]) -> list[Any]:
+    """Returns one replica's part of a message on a mesh with the devices of all."""
+    return [
+        jax.ShapeDtypeStruct((x.shape[0] // hosted.num_replicas, *x.shape[1:]), x.dtype)
+        for x in message
+    ]
 
 
 def _extend_estimate(
@@ -302,7 +338,7 @@ class _StageTracer:
         self.passes = passes
         specs, mesh = context.specs, context.mesh
         batches, *ends = messages
-        (inputs, answer), (sent, answers) = add_shardings(ends, specs.metrics, mesh)
+        (inputs, _), (_, answers) = add_shardings(ends, specs.metrics, mesh)
         batches, self._sums = add_shardings(
             (batches, jax.eval_shape(passes.make_sums)), specs.per_device, mesh
         )
@@ -325,18 +361,11 @@ class _StageTracer:
         self._product_bytes = 0 if passes.keeps_inputs else self._held_bytes
         self._state = state
         self._evaluation = self._plan_evaluation(batch_shapes)
-        # The mesh has the devices of all replicas, each of which sends its own part.
-        self._messages = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(
-                (x.shape[0] // hosted.num_replicas, *x.shape[1:]), x.dtype
-            ),
-            (sent, answer),
-        )
         # The step with the most exchanges is taken to need the most memory.
         self._busiest = max(list_step_variants(context.plan), key=len)
 
     def estimate(self, is_on_cpu: bool, counts_coding: bool) -> StageEstimate:
-        """Returns the stage's estimate, without its `shared` bytes."""
+        """Returns the stage's estimate, without its messages and `shared` bytes."""
         plan, programs, temporaries = self._context.plan, {}, {}
         calls = self._passes | {"update": self._join_update(frozenset())}
         # A single device has nobody to exchange with.
@@ -358,15 +387,14 @@ class _StageTracer:
         sums = count_bytes(summed)
         _, rows, inputs = self._evaluation.arguments
         held_out = count_bytes(inputs) / count_examples(rows)
-        activations, gradients = self._messages
         estimate = StageEstimate(
             part=self._part,
             plan=plan,
             programs=programs,
             temporaries=temporaries,
             sums=sums,
-            activations=activations,
-            gradients=gradients,
+            activations=[],
+            gradients=[],
             held_out=held_out,
         )
         if self.passes.keeps_inputs:

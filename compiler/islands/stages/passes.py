@@ -36,7 +36,11 @@ from diamond.compiler.offload.gradient import make_section_loss
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.sharding import shard_tensors
-from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
+from diamond.compiler.parallelism.stages.messages import (
+    StageCodec,
+    decode_message,
+    encode_message,
+)
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.passes.trace_task import list_tensors
@@ -55,6 +59,7 @@ from diamond.compiler.step.state import add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task, make_zeros, trace_init
 from diamond.dsl.vocabulary import NoCompression
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.stages import has_token_bits, select_cut
 
 Tree = Any
 Message = list[Any]  # It is empty where a stage has no neighbor.
@@ -75,6 +80,14 @@ def limit_under_way(kept_bytes: int, num_stages: int) -> int:
     # A microbatch is at a device, on an uplink or on a downlink, so three for each
     # stage keep all of those busy. Only small ones need more, to cover the latency.
     return max(3 * num_stages, _KEPT_BYTES // max(kept_bytes, 1))
+
+
+def find_codec(hosted: HostedPipeline, cut: int) -> StageCodec | None:
+    """Returns the codec after the stage `cut`, if that cut exists and has one."""
+    codec = hosted.pipeline.compression
+    if isinstance(codec, NoCompression) or not 0 <= cut < hosted.axis.size - 1:
+        return None
+    return select_cut(codec, cut)
 
 
 class Sums(NamedTuple):
@@ -112,12 +125,13 @@ class StagePasses:
     ) -> None:
         self._context, self._part, plan = context, part, context.plan
         model = self.model = replace(context.model, task=task)
-        compression = hosted.pipeline.compression
-        self._codec = None if isinstance(compression, NoCompression) else compression
+        self._input_codec = find_codec(hosted, part.stage - 1)
+        self._output_codec = find_codec(hosted, part.stage)
+        has_codec = hosted.pipeline.compression != NoCompression()
         # A codec rounds a multiple of a gradient differently, and on the mesh engine it
         # sees the gradient before the division by `accumulate`. The loss here already
         # has that division, so `backward` undoes it for as long as gradients travel.
-        self._travel_scale = hosted.scheme.train.accumulate if self._codec else 1
+        self._travel_scale = hosted.scheme.train.accumulate if has_codec else 1
         self._bottleneck = get_bottleneck(hosted.scheme)
         zero = model.zero if model.compressed is None else None
         self._scatters_early = zero is not None and zero.stage > 1
@@ -191,12 +205,15 @@ class StagePasses:
 
     def trace_ends(self, batches: Batch) -> tuple[Any, Any]:
         """Returns `trace_cut` for the cuts before and after this stage."""
-        part, none = self._part, (Message(), Message())
-        before = none if part.is_first else self.trace_cut(batches, part.blocks.start)
-        after = none if part.is_last else self.trace_cut(batches, part.blocks.stop)
+        part = self._part
+        before = after = Message(), Message()
+        if not part.is_first:
+            before = self.trace_cut(batches, part.blocks.start, self._input_codec)
+        if not part.is_last:
+            after = self.trace_cut(batches, part.blocks.stop, self._output_codec)
         return before, after
 
-    def trace_cut(self, batches: Batch, block: int) -> Any:
+    def trace_cut(self, batches: Batch, block: int, codec: StageCodec | None) -> Any:
         """Returns the shapes of the message before a block, and those of its answer."""
         context = self._context
 
@@ -204,7 +221,7 @@ class StagePasses:
             batch = drop_dims(batches, len(context.plan.axes))
             first = {name: rows[0] for name, rows in batch.items()}
             x = make_zeros(self._train.trace_input(first, block))
-            return self._encode(x), self._encode(x, is_gradient=True)
+            return self._encode(x, codec), self._encode_gradient(x, x, codec)
 
         specs = context.specs
         run = context.shard_map(body, (specs.per_device,), specs.metrics)
@@ -215,7 +232,7 @@ class StagePasses:
 
         def body(batch: Batch) -> Message:
             x = self._measure.trace_input(batch, block)
-            return self._encode(make_zeros(x), is_exact=True)
+            return self._encode(make_zeros(x), codec=None)
 
         specs = self._context.specs
         in_specs = (specs.for_evaluation(batch),)
@@ -235,10 +252,11 @@ class StagePasses:
         def body(model: Any, batches: Batch, index: Any, inputs: Message) -> Any:
             if cut := self._cut_passes(model, [batches, index, inputs]):
                 y, products = cut.forward(model, batches, index, inputs)
-                return self._encode(y), add_dims(products, len(self.kept_spec))
+                message = self._encode(y, self._output_codec)
+                return message, add_dims(products, len(self.kept_spec))
             params, variables, batch = self._read(model, batches, index)
             like = self._train.trace_input(batch, self._part.blocks.start)
-            x = self._decode(inputs, like)
+            x = self._decode(inputs, like, self._input_codec)
             kept = []
 
             def keep(x: Tree) -> Tree:
@@ -246,7 +264,8 @@ class StagePasses:
                 return x
 
             y = self._train(self._part, join_trees(params, variables), x, batch, keep)
-            return self._encode(y), kept if self.keeps_inputs else []
+            message = self._encode(y, self._output_codec)
+            return message, kept if self.keeps_inputs else []
 
         specs = self._context.specs
         out_specs = specs.metrics, self.kept_spec
@@ -285,7 +304,10 @@ class StagePasses:
                 terms = self.model.zero.reduce_scatter(terms)
             added = Sums(loss, context.frozen.drop_gradients(terms))
             sums = jax.tree.map(jnp.add, drop_dims(sums, num_axes), added)
-            return add_dims(sums, num_axes), self._encode(dx, is_gradient=True)
+            codec = self._input_codec
+            *_, inputs = microbatch
+            x = self._decode(inputs, dx, codec) if has_token_bits(codec) else None
+            return add_dims(sums, num_axes), self._encode_gradient(dx, x, codec)
 
         both = context.specs.per_device, context.specs.metrics
         in_specs = *both, *self._list_in_specs(), self.kept_spec
@@ -311,9 +333,9 @@ class StagePasses:
             variables = drop_dims(variables, len(context.replica_dims.params))
             layers = join_trees(self.model.to_full(params), variables)
             like = self._measure.trace_input(batch, part.blocks.start)
-            x = self._decode(inputs, like, is_exact=True)
+            x = self._decode(inputs, like, codec=None)
             y = self._measure(part, layers, x, batch)
-            return y if part.is_last else self._encode(y, is_exact=True)
+            return y if part.is_last else self._encode(y, codec=None)
 
         specs = context.specs
         model_specs = specs.one_replica, specs.state.variables
@@ -347,14 +369,16 @@ class StagePasses:
             y = self._train(part, layers, x, batch, recall)
             return y["loss"] if part.is_last else y
 
-        y, pull_back = jax.vjp(run, params, self._decode(inputs, like))
+        decoded = self._decode(inputs, like, self._input_codec)
+        y, pull_back = jax.vjp(run, params, decoded)
         dy: Tree
         if part.is_last:
             scale = self.model.loss_scale * self._travel_scale
             loss, dy = y, jnp.full_like(y, scale)
         else:
             floats = [*filter(is_float, y)]
-            given = iter(self._decode(gradients, floats, is_gradient=True) or ())
+            codec = self._output_codec
+            given = iter(self._decode(gradients, floats, codec, is_gradient=True) or ())
             none = partial(np.zeros, dtype=jax.float0)
             loss, dy = 0, [next(given) if is_float(x) else none(x.shape) for x in y]
         return y, (loss, *zero_packed(pull_back(dy)))
@@ -374,9 +398,9 @@ class StagePasses:
         key = tuple(map(jax.typeof, jax.tree.leaves(microbatch)))
         if key not in self._cuts:
             _, _, batch = jax.eval_shape(self._read, model, *microbatch[:2])
-            encode = partial(self._encode, is_gradient=True)
+            encode = partial(self._encode_gradient, codec=self._output_codec)
             sent = self._train.trace_input(batch, self._part.blocks.stop)
-            answer = jax.eval_shape(encode, sent)
+            answer = jax.eval_shape(encode, sent, sent)
             cut = CutPasses(self._run_both, model, microbatch, answer)
             needed += cut.estimate_temporaries()
             needed += self.count_under_way(cut.num_bytes) * cut.num_bytes
@@ -399,15 +423,26 @@ class StagePasses:
         batch = {name: rows[index] for name, rows in batches.items()}
         return self.model.to_full(params), variables, batch
 
-    def _encode(
-        self, x: Tree, *, is_gradient: bool = False, is_exact: bool = False
-    ) -> Message:
-        """Turns the arrays between two blocks, or their gradients, into a message."""
-        message = [each for each in x or () if is_float(each) or not is_gradient]
+    def _encode(self, x: Tree, codec: StageCodec | None) -> Message:
+        """Turns the arrays between two blocks into a message."""
+        message = list(x or ())
         for index in self._find_activations(message):
             sent = self._trim(message[index])
-            if self._codec is not None and not is_exact:
-                sent = encode_message(self._codec, sent, is_gradient=is_gradient)
+            if codec is not None:
+                sent = encode_message(codec, sent, is_gradient=False)
+            message[index] = sent
+        stacked: Message = add_dims(message, len(self._context.specs.metrics))
+        return stacked
+
+    def _encode_gradient(self, dx: Tree, x: Tree, codec: StageCodec | None) -> Message:
+        """Like `_encode`, for the gradients of `x`. Only bits by token need `x`."""
+        message = list(filter(is_float, dx or ()))
+        floats = list(filter(is_float, x or ()))
+        for index in self._find_activations(message):
+            sent = self._trim(message[index])
+            if codec is not None:
+                own = self._trim(floats[index]) if floats else None
+                sent = encode_message(codec, sent, is_gradient=True, activations=own)
             message[index] = sent
         stacked: Message = add_dims(message, len(self._context.specs.metrics))
         return stacked
@@ -416,19 +451,19 @@ class StagePasses:
         self,
         message: Message,
         like: Tree,
+        codec: StageCodec | None,
         *,
         is_gradient: bool = False,
-        is_exact: bool = False,
     ) -> Tree:
         """Inverts `_encode`, given the shapes of the arrays. No message gives None."""
         if not message:
             return None
         x = drop_dims(message, len(self._context.specs.metrics))
         for index in self._find_activations(like):
-            if self._codec is not None and not is_exact:
+            if codec is not None:
                 sent = jax.eval_shape(self._trim, like[index])
                 x[index] = decode_message(
-                    self._codec, x[index], sent, is_gradient=is_gradient
+                    codec, x[index], sent, is_gradient=is_gradient
                 )
             x[index] = pad_channels(x[index], like[index].shape[-1])
         return x

@@ -108,6 +108,10 @@ class DeviceGroup:
             for rank in range(self.size)
             if wrap or 0 <= rank + offset < self.size
         ]
+        return self.permute(tree, pairs)
+
+    def permute(self, tree: Any, pairs: Sequence[tuple[int, int]]) -> Any:
+        """Sends a pytree along `(source, target)` pairs. Other ranks get zeros."""
         permute = functools.partial(jax.lax.ppermute, axis_name=self.axis, perm=pairs)
         with jax.named_scope(self.scope):
             return jax.tree.map(lambda x: move_as_bits(permute, x), tree)

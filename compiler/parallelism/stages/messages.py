@@ -6,6 +6,8 @@ that shape and the codec's settings, and neither side keeps any state.
 
 All codecs read the array as `[tokens, channels]`, with the channels in its last dim. No
 scale is shared between tokens, because their norms differ by orders of magnitude.
+
+A codec here is that of a single cut between two stages, as `select_cut` returns it.
 """
 
 import itertools
@@ -21,7 +23,7 @@ from diamond.compiler.exchange.own_codec import make_own_codec
 from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.integers import max_abs, quantize
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.compiler.parallelism.stages import rotated
+from diamond.compiler.parallelism.stages import rotated, token_bits
 from diamond.dsl.vocabulary import Cast, Int8, Rotated
 from diamond.dsl.vocabulary.plugins import PluginCodec
 
@@ -33,15 +35,23 @@ _CAST_EXPONENT = 7
 _MAX_SHIFT = 126
 
 
-def encode_message(codec: StageCodec, x: jax.Array, *, is_gradient: bool) -> jax.Array:
+def encode_message(
+    codec: StageCodec,
+    x: jax.Array,
+    *,
+    is_gradient: bool,
+    activations: jax.Array | None = None,
+) -> jax.Array:
     """Returns the `uint8` vector that stands for activations, or for their gradient.
+
+    Under `gradient_bits`, a gradient needs its `activations`, as they were decoded.
 
     Example:
         >>> x = jnp.ones((4, 64, 16), jnp.bfloat16)
         >>> x.nbytes, encode_message(Rotated(bits=4), x, is_gradient=False).nbytes
         (8192, 2400)
     """
-    leaves = jax.tree.leaves(_encode(codec, x, is_gradient))
+    leaves = jax.tree.leaves(_encode(codec, x, is_gradient, activations))
     parts = [jax.lax.bitcast_convert_type(leaf, jnp.uint8).ravel() for leaf in leaves]
     return jnp.concatenate(parts)
 
@@ -52,7 +62,7 @@ def decode_message(
     """Returns the array that a message stands for, in the shape and dtype of `like`."""
     # With `jit`, all messages of one shape share this trace.
     encode = jax.jit(_encode, static_argnums=(0, 2))
-    layout = encode.eval_shape(codec, like, is_gradient)
+    layout = encode.eval_shape(codec, like, is_gradient, like)
     leaves, treedef = jax.tree.flatten(layout)
     *cuts, _ = itertools.accumulate(leaf.size * leaf.dtype.itemsize for leaf in leaves)
     arrays = [
@@ -69,10 +79,17 @@ def decode_message(
     return tokens.reshape(like.shape).astype(like.dtype)
 
 
-def _encode(codec: StageCodec, x: jax.Array, is_gradient: bool) -> Any:
+def _encode(
+    codec: StageCodec, x: jax.Array, is_gradient: bool, activations: jax.Array | None
+) -> Any:
     tokens = widen_to_fp32(x).reshape(-1, x.shape[-1])
     match codec:
+        case Rotated(gradient_bits=mean_bits) if is_gradient and mean_bits:
+            assert activations is not None and not isinstance(mean_bits, tuple)
+            activations = widen_to_fp32(activations).reshape(tokens.shape)
+            return token_bits.encode(tokens, activations, mean_bits)
         case Rotated(bits=bits):
+            assert isinstance(bits, int)
             return rotated.encode(tokens, bits, is_gradient=is_gradient)
         case PluginCodec():
             own = _fit_own_codec(codec, width=tokens.shape[1])
@@ -103,7 +120,10 @@ def _decode(codec: StageCodec, payload: Any, dtype: DTypeLike, width: int) -> ja
         own = _fit_own_codec(codec, width)
         padded = own.decode(payload, dtype).reshape(-1, round_up(width, own.block))
         return padded[:, :width]
+    if isinstance(payload, token_bits.TokenPlanes):
+        return token_bits.decode(payload, dtype)
     if isinstance(codec, Rotated):
+        assert isinstance(codec.bits, int)
         return rotated.decode(payload, codec.bits, dtype)
     codes, scales = payload
     if isinstance(codec, Int8):

@@ -38,7 +38,13 @@ the one with the least squared error e on a standard normal value. Rounding shri
 such a value by 1 - e on average, which the last division undoes.
 
 Gradients have no mean worth sending. They form one group with w = 1 and m = 0, so the
-zero gradient of padding arrives as zero.
+zero gradient of padding arrives as zero. With `gradient_bits`, their tokens differ in
+their bits, as the page "Bits by token" describes.
+
+A *cut* is the boundary between two stages. Both settings take one number for all cuts,
+or a list with one for each. In three stages, the middle one sends the activations of
+the second cut and the gradients of the first. So no stage uploads more than five bits a
+value under `rotated(bits = 4, gradient_bits = [1, 3])`.
 
 The codec has no state and draws no random numbers. A message thus decodes by itself,
 and a checkpoint needs nothing for it.
@@ -52,8 +58,7 @@ a value is not finite, or its square overflows fp32, the whole message decodes t
 
 Defaults: 4 bits, with a squared error e of 1.2 %. Each further bit divides the error by
 about 3.4. Fewer than 4 bits visibly change what a pretrained model computes. Rounding
-is to the nearest level, since stochastic rounding would double the error, and both
-directions have the same bits.
+is to the nearest level, since stochastic rounding would double the error.
 
 Pitfalls: the statistics weigh as much as 12 tokens in 4 bits, so a microbatch should
 have a hundred tokens or more. They also let every token of a message slightly affect
@@ -107,20 +112,35 @@ _BF16 = cast(to="bf16")
 _einsum = functools.partial(jnp.einsum, precision="highest")
 
 
-class RotatedTokens(NamedTuple):
-    """The payload of a message of T tokens and D channels, in G groups.
+class Statistics(NamedTuple):
+    """What undoes the whitening of T tokens and D channels, in G groups.
 
     Attributes:
-        codes: The levels of all values, as packed by `_pack_codes`.
         tokens: `uint8[T]`, the group and the scale of each token.
         variances: `uint8[G, D]`, the exponent of each variance.
         means: `uint16[G, D]`, the bits of each mean in bf16. None for gradients.
     """
 
-    codes: list[jax.Array]
     tokens: jax.Array
     variances: jax.Array
     means: jax.Array | None
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """T and D."""
+        return len(self.tokens), self.variances.shape[1]
+
+    @property
+    def scales(self) -> jax.Array:
+        """The code of each token's scale."""
+        return self.tokens % jnp.uint8(_NUM_SCALES)
+
+
+class RotatedTokens(NamedTuple):
+    """The payload of a message: its levels from `_pack_codes`, and its statistics."""
+
+    codes: list[jax.Array]
+    statistics: Statistics
 
 
 def encode(x: jax.Array, bits: int, *, is_gradient: bool) -> RotatedTokens:
@@ -134,6 +154,27 @@ def encode(x: jax.Array, bits: int, *, is_gradient: bool) -> RotatedTokens:
         >>> bool(jnp.mean((decode(payload, 4, x.dtype) - x) ** 2) < 0.01)
         True
     """
+    y, statistics = whiten_and_rotate(x, is_gradient=is_gradient)
+    step, _ = LEVELS[bits]
+    codes = quantize(y, statistics, jnp.asarray(step, y.dtype), num_levels=2**bits)
+    return RotatedTokens(_pack_codes(codes, bits), statistics)
+
+
+def decode(payload: RotatedTokens, bits: int, dtype: DTypeLike) -> jax.Array:
+    """Returns C(x), `[tokens, channels]`."""
+    statistics = payload.statistics
+    codes = _unpack_codes(payload.codes, bits, math.prod(statistics.shape))
+    codes = codes.reshape(statistics.shape)
+    step, error = LEVELS[bits]
+    steps = jnp.asarray(step / (1 - error), dtype)
+    y = dequantize(codes, statistics, steps, num_levels=2**bits)
+    return rotate_back(y, statistics)
+
+
+def whiten_and_rotate(
+    x: jax.Array, *, is_gradient: bool
+) -> tuple[jax.Array, Statistics]:
+    """Returns y, `[tokens, channels]`, and the statistics with its scales a."""
     groups, means = jnp.zeros(len(x), jnp.uint8), None
     shares = jnp.full((1, len(x)), 1 / len(x), x.dtype)
     if not is_gradient:
@@ -152,26 +193,47 @@ def encode(x: jax.Array, bits: int, *, is_gradient: bool) -> RotatedTokens:
 
     scales = jnp.round(2 * jnp.log2(sum_blocks(y * y) / x.shape[1])) + _SCALE_BIAS
     scales = jnp.clip(scales, 0, _NUM_SCALES - 1).astype(jnp.uint8)
-    steps = LEVELS[bits][0] * _decode_scales(jnp.maximum(scales, 1), x.dtype)
-    levels = jnp.floor(y * (1 / steps)[:, None]) + 2 ** (bits - 1)
-    codes = jnp.clip(levels, 0, 2**bits - 1).astype(jnp.uint8)
-    tokens = groups * _NUM_SCALES + scales
-    return RotatedTokens(_pack_codes(codes, bits), tokens, variances, means)
+    return y, Statistics(groups * _NUM_SCALES + scales, variances, means)
 
 
-def decode(payload: RotatedTokens, bits: int, dtype: DTypeLike) -> jax.Array:
-    """Returns C(x), `[tokens, channels]`."""
-    num_tokens, width = len(payload.tokens), payload.variances.shape[1]
-    groups, scales = jnp.divmod(payload.tokens, jnp.uint8(_NUM_SCALES))
-    codes = _unpack_codes(payload.codes, bits, num_tokens * width)
-    levels = codes.reshape(num_tokens, width).astype(dtype) - (2**bits - 1) / 2
-    step, error = LEVELS[bits]
-    y = levels * (step / (1 - error) * _decode_scales(scales, dtype))[:, None]
-    divisors = _decode_divisors(payload.variances, dtype) * _make_signs(width, dtype)
+def rotate_back(y: jax.Array, statistics: Statistics) -> jax.Array:
+    """Inverts `whiten_and_rotate`."""
+    groups = statistics.tokens // jnp.uint8(_NUM_SCALES)
+    signs = _make_signs(y.shape[1], y.dtype)
+    divisors = _decode_divisors(statistics.variances, y.dtype) * signs
     x = _transform(y) * _select(divisors, groups)
-    if payload.means is None:
+    if statistics.means is None:
         return x
-    return x + _select(_BF16.decode(payload.means, dtype), groups)
+    return x + _select(_BF16.decode(statistics.means, y.dtype), groups)
+
+
+def quantize(
+    y: jax.Array, statistics: Statistics, steps: jax.Array, num_levels: int | jax.Array
+) -> jax.Array:
+    """Returns the number of each value's nearest level, as `uint8`.
+
+    Args:
+        y: The rotated tokens.
+        statistics: Has their scales.
+        steps: The distance d between two levels, as a scalar or as `[tokens]`.
+        num_levels: A power of two, as a scalar or as `[tokens, 1]`.
+    """
+    count = jnp.asarray(num_levels, y.dtype)
+    steps = steps * _decode_scales(jnp.maximum(statistics.scales, 1), y.dtype)
+    levels = jnp.floor(y * (1 / steps)[:, None]) + count / 2
+    return jnp.clip(levels, 0, count - 1).astype(jnp.uint8)
+
+
+def dequantize(
+    codes: jax.Array,
+    statistics: Statistics,
+    steps: jax.Array,
+    num_levels: int | jax.Array,
+) -> jax.Array:
+    """Inverts `quantize`, in the dtype of `steps`."""
+    dtype = steps.dtype
+    levels = codes.astype(dtype) - (jnp.asarray(num_levels, dtype) - 1) / 2
+    return levels * (steps * _decode_scales(statistics.scales, dtype))[:, None]
 
 
 def _group_tokens(x: jax.Array) -> tuple[jax.Array, jax.Array]:

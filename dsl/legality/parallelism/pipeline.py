@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginCodec
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.stages import find_listed_bits
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 
 
@@ -117,6 +118,31 @@ def check_listed_blocks(scheme: Scheme) -> Iterator[Finding]:
                 help="change `blocks`, or remove it for the most even cut",
                 labels=(label_size(axis, "stages"),),
             )
+
+
+def check_listed_bits(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a list of bits to have one number for each cut between two stages."""
+    for axis, pipeline in iter_active_strategies(scheme, Pipeline):
+        for name, bits in find_listed_bits(pipeline.compression).items():
+            path = ("parallelism", axis.name, "compression", name)
+            if pipeline.schedule == "interleaved":
+                yield Finding(
+                    "D101",
+                    f"a list of `{name}` cannot be combined with `schedule = "
+                    "interleaved`, under which several cuts share each link",
+                    path,
+                    help="write one number, or remove `schedule` and `chunks`",
+                )
+            elif len(bits) != axis.size - 1:
+                yield Finding(
+                    "D101",
+                    f"`{name}` has {format_count(len(bits), 'number')}, but "
+                    f"{axis.size} stages have {format_count(axis.size - 1, 'cut')}",
+                    path,
+                    expected="one number for each cut between two stages",
+                    help="change the list, or write one number for all cuts",
+                    labels=(label_size(axis, "stages"),),
+                )
 
 
 def check_narrow_cuts(scheme: Scheme) -> Iterator[Finding]:

@@ -1,9 +1,15 @@
-"""Tells how a pipeline divides the blocks of a model among its stages."""
+"""Tells how a pipeline divides a model among its stages, and what codes each cut."""
 
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from diamond.dsl.vocabulary.compression import Rotated
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
+
+CodecT = TypeVar("CodecT")
 
 
 def count_stage_blocks(scheme: Scheme, num_blocks: int) -> tuple[int, ...]:
@@ -36,3 +42,29 @@ def count_stage_blocks(scheme: Scheme, num_blocks: int) -> tuple[int, ...]:
         # The model's last segment may be shorter than the others.
         return (*counts, num_blocks - sum(counts))
     return (num_blocks,)
+
+
+def find_listed_bits(codec: object) -> dict[str, tuple[Any, ...]]:
+    """Returns the settings of a pipeline's codec that have a number for each cut."""
+    if not isinstance(codec, Rotated):
+        return {}
+    settings = {"bits": codec.bits, "gradient_bits": codec.gradient_bits}
+    return {name: bits for name, bits in settings.items() if isinstance(bits, tuple)}
+
+
+def select_cut(codec: CodecT, cut: int) -> CodecT | Rotated:
+    """Returns the codec between the stages `cut` and `cut + 1`, which has no lists.
+
+    Example:
+        >>> select_cut(Rotated(gradient_bits=(1, 3)), cut=1).gradient_bits
+        3
+    """
+    if not isinstance(codec, Rotated):
+        return codec
+    listed = find_listed_bits(codec)
+    return replace(codec, **{name: bits[cut] for name, bits in listed.items()})
+
+
+def has_token_bits(codec: object) -> bool:
+    """Returns whether the tokens of a gradient get bits by their weight."""
+    return isinstance(codec, Rotated) and codec.gradient_bits is not None

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.islands.stages.cut import find_holders
+from diamond.compiler.islands.stages.passes import find_codec
 from diamond.compiler.islands.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
@@ -110,7 +111,9 @@ def plan_messages(
     messages = _plan_shared_parameters(job, get_program)
     count = context.plan.accumulate
     for site in sites[1:]:
-        forward, backward = passes.trace_cut(batches, job.parts[site].blocks.start)
+        block = job.parts[site].blocks.start
+        codec = find_codec(job.hosted, cut=site - 1)
+        forward, backward = passes.trace_cut(batches, block, codec)
         messages[Route(site - 1, (site,), step.ACTIVATIONS)] = [
             _to_form(forward)
         ] * count

@@ -1,8 +1,9 @@
 """NumPy reference for `rotated(bits)`, a codec for the boundaries of a pipeline.
 
 The tokens of a message are whitened in two groups, rotated, and rounded to evenly
-spaced levels. The equations are in `compiler/parallelism/stages/rotated.py`. Here the
-rotation is one full matrix, and nothing is packed into bytes.
+spaced levels. The equations are in `compiler/parallelism/stages/rotated.py`, and those
+of `gradient_bits` in `token_bits.py` beside it. Here the rotation is one full matrix,
+and nothing is packed into bytes.
 
 References:
     Vargaftik, Ben Basat, Portnoy, Mendelson, Ben-Itzhak and Mitzenmacher, "EDEN:
@@ -18,15 +19,20 @@ from diamond.runtime.reference.compression import cast
 from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
-# For 2 to 8 bits, the step and the squared error of the best evenly spaced levels for a
+# For 1 to 8 bits, the step and the squared error of the best evenly spaced levels for a
 # standard normal value.
-_STEPS = 0.9957, 0.5860, 0.3352, 0.1881, 0.1041, 0.05687, 0.03076
-_ERRORS = 0.1188, 0.03744, 0.01154, 0.003495, 0.001040, 0.0003043, 0.00008769
+_STEPS = 1.596, 0.9957, 0.5860, 0.3352, 0.1881, 0.1041, 0.05687, 0.03076
+_ERRORS = 0.3634, 0.1188, 0.03744, 0.01154, 0.003495, 0.001040, 0.0003043, 0.00008769
 _TINY = float(np.finfo(np.float32).tiny)
 
 
-def round_trip(config: Rotated, x: Array, *, is_gradient: bool) -> Array:
-    """Returns C(x) for a message of shape `[tokens, channels]`, in fp64."""
+def round_trip(
+    config: Rotated, x: Array, *, is_gradient: bool, activations: Array | None = None
+) -> Array:
+    """Returns C(x) for a message of shape `[tokens, channels]`, in fp64.
+
+    `config` is that of one cut. With `gradient_bits`, a gradient needs `activations`.
+    """
     x = x.astype(np.float64)
     weights, is_huge = np.ones(len(x)), np.zeros(len(x), bool)
     if not is_gradient:
@@ -38,6 +44,7 @@ def round_trip(config: Rotated, x: Array, *, is_gradient: bool) -> Array:
             mean_log = np.average(logs[is_nonzero], weights=weights[is_nonzero])
             is_huge = logs > np.log(5) + mean_log
     decoded = np.empty_like(x)
+    rotation = make_rotation(x.shape[1])
     for group in filter(np.any, (is_huge, ~is_huge)):
         tokens, mean = x[group], np.zeros(x.shape[1])
         if not is_gradient:
@@ -48,21 +55,47 @@ def round_trip(config: Rotated, x: Array, *, is_gradient: bool) -> Array:
         if not np.all(variance <= np.finfo(np.float32).max):
             return np.full_like(x, np.nan)
         divisor = np.sqrt(np.sqrt(variance) * np.sqrt(variance).mean())
-        decoded[group] = mean + divisor * _round(config.bits, (tokens - mean) / divisor)
+        y = (tokens - mean) / divisor @ rotation.T
+        bits = np.full(len(y), config.bits)
+        if is_gradient and isinstance(config.gradient_bits, int | float):
+            assert activations is not None
+            bits = _allocate_bits(config.gradient_bits, y, activations)
+        decoded[group] = mean + divisor * (_round(bits, y) @ rotation)
     return decoded
 
 
-def _round(bits: int, z: Array) -> Array:
-    """Rotates whitened tokens, rounds them, and rotates them back."""
-    rotation = make_rotation(z.shape[1])
-    y = z @ rotation.T
+def _find_scales(y: Array) -> Array:
+    """Returns the root mean square of each token, as it is sent."""
     # The 127 scales run from 2^(-71/4) to 2^(55/4). A smaller token arrives as zero.
-    quarters = np.rint(4 * np.log2(np.sqrt(np.mean(y**2, axis=1, keepdims=True))))
-    step, error = _STEPS[bits - 2], _ERRORS[bits - 2]
-    steps = step * 2 ** (np.clip(quarters, -71, 55) / 4)
-    levels = np.clip(np.floor(y / steps), -(2 ** (bits - 1)), 2 ** (bits - 1) - 1)
-    rounded = np.where(quarters < -71, 0, (levels + 0.5) * steps / (1 - error))
-    return np.asarray(rounded @ rotation)
+    quarters = np.rint(4 * np.log2(np.sqrt(np.mean(y**2, axis=1))))
+    return np.where(quarters < -71, 0, 2 ** (np.minimum(quarters, 55) / 4))
+
+
+def _allocate_bits(mean_bits: float, y: Array, activations: Array) -> Array:
+    """Returns the bits of each rotated token of a gradient."""
+
+    def round_log(values: Array) -> Array:
+        return np.asarray(np.rint(2 * np.log2(values)))
+
+    squares = np.sum(activations.astype(np.float64) ** 2, axis=1)
+    weights = round_log(_find_scales(y) ** 2) + np.clip(round_log(squares), -250, 250)
+    priorities = np.add.outer(weights, round_log(-np.diff([1, *_ERRORS])))
+    order = np.argsort(-priorities.ravel(), kind="stable")
+    sent = order[: max(1, round(mean_bits * len(y)))]
+    return np.bincount(sent // len(_ERRORS), minlength=len(y))
+
+
+def _round(bits: Array, y: Array) -> Array:
+    """Rounds each rotated token to its number of bits."""
+    scales = _find_scales(y)
+    rounded = np.zeros_like(y)
+    for count, (step, error) in enumerate(zip(_STEPS, _ERRORS, strict=True), start=1):
+        rows = (bits == count) & (scales > 0)
+        steps = step * scales[rows, None]
+        half = 2 ** (count - 1)
+        levels = np.clip(np.floor(y[rows] / steps), -half, half - 1)
+        rounded[rows] = (levels + 0.5) * steps / (1 - error)
+    return rounded
 
 
 def make_rotation(width: int) -> Array:

@@ -12,6 +12,7 @@ import pytest
 import diamond
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.compiler.parallelism.stages.rotated import LEVELS
+from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import (
     Bottleneck,
     Cast,
@@ -58,9 +59,11 @@ def make_packed_row(width=48, num_padded=0):
     return np.concatenate([x, np.tile(padding, (num_padded, 1))]), spreads
 
 
-@pytest.mark.parametrize("codec", CODECS + [Rotated(b) for b in (2, 3, 7, 8)], ids=str)
+@pytest.mark.parametrize(
+    "codec", CODECS + [Rotated(b) for b in (2, 3, 7, 8)], ids=format_term
+)
 @pytest.mark.parametrize("width", [12, 1, 7, 576])
-@pytest.mark.fast_cases("12-Rotated(bits=4)")
+@pytest.mark.fast_cases("12-rotated")
 def test_a_message_decodes_as_in_the_reference(codec, width):
     x = make_packed_row(width, num_padded=9)[0].reshape(3, 35, width)
     x[1, 5] = 0
@@ -101,9 +104,9 @@ def test_normal_gradients_arrive_unshrunk_and_with_the_stated_error(bits):
     assert np.mean((decoded - x) ** 2) == pytest.approx(error / (1 - error), rel=0.12)
 
 
-@pytest.mark.parametrize("codec", CODECS, ids=str)
+@pytest.mark.parametrize("codec", CODECS, ids=format_term)
 @pytest.mark.parametrize("is_gradient", [False, True])
-@pytest.mark.fast_cases("False-Rotated(bits=4)")
+@pytest.mark.fast_cases("False-rotated")
 def test_zeros_stay_zeros_and_divergence_stays_visible(codec, is_gradient):
     x = make_packed_row()[0].astype(np.float32)
     assert not np.any(send(codec, 0 * x, is_gradient))
@@ -162,6 +165,10 @@ SITES = ("site", 2, {"consistency": Local(every=2), "compression": Int8(block=8)
 LANES = ("lane", 2, Sequence("all_to_all"))
 CASES = {
     "four_stages": piped(Pipeline("one_f_one_b", 4, 1, Rotated(4)), 4),
+    "bits_by_cut": piped(
+        Pipeline("zero_bubble", 4, 1, Rotated((4, 3, 4), (1, 2.5, 2.5))), 4
+    ),
+    "interleaved_by_token": piped(Pipeline("interleaved", 2, 2, Rotated(4, 2)), 2),
     "interleaved": piped(Pipeline("interleaved", 2, 2, Rotated(3)), 2, SITES),
     "zero_bubble": piped(
         Pipeline("zero_bubble", 2, 1, Int8(block=5)),
@@ -294,3 +301,19 @@ def test_the_certified_bytes_are_those_of_the_messages():
     }
     # A microbatch has 32 tokens of 8 channels.
     assert sent == {("u8", 32 * 5 + 6 * 8): 4, ("u8", 32 * 5 + 8): 5}
+
+
+def test_each_cut_is_planned_and_certified_with_its_own_bytes():
+    term = Pipeline(microbatches=4, compression=Rotated(4, gradient_bits=(1, 3)))
+    model = dataclasses.replace(MODEL, layers=3)
+    program = piped_program(piped(term, 3, model=model, precision="fp32"))
+    program.certify()
+    messages = (x for traffic in program.plan.traffic for x in traffic.messages)
+    assert {x.pairs: x.elements for x in messages if x.pairs} == {
+        ((0, 1), (1, 2)): 32 * 5 + 6 * 8,
+        ((1, 0),): 32 * (1 + 2) + 8,
+        ((2, 1),): 32 * (3 + 2) + 8,
+    }
+    # No device sends or receives more than the middle one receives.
+    busiest = program.plan.iter_strategy_rates(program.plan.axis("stage"))
+    assert {x.pairs for x, _ in busiest if x.pairs} == {((0, 1), (1, 2)), ((2, 1),)}

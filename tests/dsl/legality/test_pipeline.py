@@ -121,3 +121,25 @@ def test_a_setting_of_a_codec_that_stages_ignore_gets_a_warning(codec, size, unu
     text += f"parallelism {{ pipeline(compression = {codec}) over stage }}"
     _, found = diagnose(Source("own.diamond", text))
     assert [x.message.split()[0] for x in found if x.code == "D066"] == unused
+
+
+@pytest.mark.parametrize(
+    ("settings", "errors"),
+    [
+        ("rotated(bits = [4, 6], gradient_bits = [0.5, 3])", []),
+        ("rotated(bits = [4, 4, 4])", ["`bits` has 3 numbers, but 3 stages have 2"]),
+        ("rotated(gradient_bits = [])", ["`gradient_bits` has 0 numbers"]),
+        ("rotated(gradient_bits = [1, 0])", ["than 0, not 0"]),
+        ("rotated(bits = [4, 9])", ["at most 8, not 9"]),
+        ("rotated(bits = [4, auto])", ["the planner cannot choose"]),
+        ("rotated(bits = [4, 6]), schedule = interleaved, chunks = 2", ["a list of"]),
+        ("rotated(gradient_bits = 2), schedule = interleaved, chunks = 2", []),
+    ],
+)
+def test_listed_bits_need_a_valid_number_for_each_cut(settings, errors):
+    pipeline = f"pipeline(microbatches = 3, compression = {settings})"
+    text = f"mesh {{ stage = 3 }}; parallelism {{ {pipeline} over stage }}"
+    _, found = diagnose(Source("own.diamond", text))
+    messages = [x.message for x in found if x.severity == "error"]
+    for message, expected in zip(messages, errors, strict=True):
+        assert expected in message

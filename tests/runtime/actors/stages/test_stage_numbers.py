@@ -159,6 +159,7 @@ ODD_COUNTS = {
 @pytest.mark.parametrize(
     ("name", "codec"),
     [(name, "rotated") for name in ODD_COUNTS]
+    + [(name, "rotated(gradient_bits = 2.5)") for name in ("dropout", "expert")]
     + [("replicas", codec) for codec in ("int8", "cast", "cast(to = fp8_e4m3)")],
 )
 def test_all_engines_code_the_same_gradient_for_odd_counts(name, codec, tmp_path):
@@ -166,6 +167,27 @@ def test_all_engines_code_the_same_gradient_for_odd_counts(name, codec, tmp_path
     settings = {"microbatches": 3, "steps": 3} | ODD_COUNTS[name]
     text = write_scheme(tmp_path, pipeline=f"compression = {codec}", **settings)
     simulate(text, tmp_path, tmp_path / "run").assert_equal_to_mesh(and_reference=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remat", ["none", "block"])
+def test_all_engines_agree_on_bits_by_cut_and_token_with_padded_rows(remat, tmp_path):
+    text = write_scheme(
+        tmp_path,
+        layers=3,
+        mesh="stage = 3",
+        pipeline="compression = rotated(bits = [4, 3], gradient_bits = [1.3, 3])",
+        train=f"accumulate = 3; remat = {remat}; {IGNORE}",
+        microbatches=3,
+        batch=9,
+        steps=3,
+    )
+    (tmp_path / "words.txt").write_text(("the quick brown fox" + 20 * " ") * 14)
+    run = simulate(text, tmp_path, tmp_path / "run")
+    # A microbatch is one row, and some have no token that counts.
+    is_padding = np.all(run.job.session.data.batch_at(2)["y"] == 32, axis=1)
+    assert is_padding.any() and not is_padding.all()
+    run.assert_equal_to_mesh(and_reference=True)
 
 
 @pytest.mark.slow
