@@ -105,6 +105,7 @@ def test_the_compared_draws_have_each_feature_and_pairs_of_them():
         *((feature,) for feature in FEATURES),
         *((f"base = {name}",) for name in ("nf4", "int8", "fp8", "mxfp4", "bf16")),
         ("gated = true", "muon"),
+        ("gradient_bits",),
         ("rows(store = host",),
         ("offload = parameters", "zero"),
         ("offload = optimizer", "by_loss"),

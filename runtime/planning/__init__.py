@@ -11,7 +11,8 @@ time, money or memory (`goals.py`). Start with `planner.py`, which takes these s
    which `priors.py` estimates from stored measurements (`priors_table.py`).
    `published.py` replaces that estimate for a large run.
    `bounds.py` spares it the options that cannot win, and `tuning.py` proposes a
-   pipeline's settings and `accumulate`.
+   pipeline's settings and `accumulate`. `cut_bits.py` fits a pipeline's bits to its
+   links, and `site_order.py` the order of its sites.
 4. With `--measure`, `trial.py` and `step_ratio.py` count those steps instead, by
    training a small copy of the model.
 5. `offers.py` searches again with a changed model, if that may help.

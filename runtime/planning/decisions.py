@@ -160,7 +160,9 @@ def _adapt_options(
         most = _NETWORK_MICROBATCHES
         is_wide = not getattr(scheme.model, "boundary", None)
         if is_wide and (axis.bandwidth or 0) < _THIN_BANDWIDTH:
-            codec = "rotated(bits = 4)"
+            is_tuning = pipelines.tunes_adapters(scheme)
+            leanest = pipelines.make_leanest(axis.size, is_tuning=is_tuning)
+            codec = pipelines.format_codec(leanest)
     count = max((x for x in counts if x <= most * axis.size), default=1)
     guess = {_PIPELINE: pipelines.write(count, codec)}
     options = ({decision.holes[0].path: guess.get(text, text)} for text in texts)

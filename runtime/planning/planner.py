@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from diamond.compiler.cost.machine import Machine, is_bus
+from diamond.compiler.islands.stages.timing import estimate_pipeline_time
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import iter_strategy_axes
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
@@ -23,11 +24,13 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.stages import find_listed_bits
 from diamond.runtime.assembly.stages import DIRECT_ROUTES
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
 from diamond.runtime.planning.calibration import find_machine
 from diamond.runtime.planning.candidates import Candidate, Pricer
+from diamond.runtime.planning.cut_bits import estimate_step_seconds, fit_bits
 from diamond.runtime.planning.decisions import (
     EXPERT,
     Decision,
@@ -39,6 +42,11 @@ from diamond.runtime.planning.decisions import (
 )
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.search import Search
+from diamond.runtime.planning.site_order import (
+    NOTABLE_SHARE,
+    choose_site_order,
+    reorder_links,
+)
 from diamond.runtime.planning.trial import measure_penalties
 from diamond.runtime.system.notes import as_warning
 
@@ -113,6 +121,7 @@ def search_file(
     search = Search(decisions, pricer, goal, progress)
     best = search.run()
     _warn_of_slow_pipeline(search, best, note)
+    _advise_order(search, best, note)
     if EXPERT in best.values.values():
         note(as_warning(_DROPS_TOKENS))
     if best.stages:
@@ -173,6 +182,35 @@ def _warn_of_slow_pipeline(search: Search, best: Candidate, note: LogFn) -> None
                     "`pipeline(...)` to fit their bits to the link"
                 )
             )
+
+
+def _advise_order(search: Search, best: Candidate, note: LogFn) -> None:
+    """Names a faster order of the sites. Only their user can give them new numbers."""
+    hosted = best.hosted
+    if hosted is None or hosted.num_replicas > 1:
+        return
+    order = choose_site_order(hosted)
+    # The cut would follow the cards to their new places, so only the links are moved.
+    moved = hosted._replace(scheme=reorder_links(hosted, order))
+    if moved == hosted:
+        return
+    machine = search.pricer.machine
+    if find_listed_bits(hosted.pipeline.compression):  # They suit the former order.
+        codec = fit_bits(moved, best.stages, machine)
+        seconds = estimate_step_seconds(moved, best.stages, machine, codec)
+    else:
+        seconds = estimate_pipeline_time(moved, best.stages, machine).step.seconds
+    before = search.get_run(best).step.seconds
+    if seconds < NOTABLE_SHARE * before:
+        note(
+            as_warning(
+                f"with the sites in the order {', '.join(map(str, order))}, a step "
+                f"would take about {format_seconds(seconds)} in place of "
+                f"{format_seconds(before)}, since a stage in the middle sends both "
+                "ways: put each list of `hardware` in that order, and plan again with "
+                "`compression = auto`"
+            )
+        )
 
 
 def measure_best(search: Search, root: Path, seeds: int, note: LogFn = no_log) -> None:

@@ -20,6 +20,7 @@ from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning import bounds, tuning
 from diamond.runtime.planning.candidates import Candidate, Pricer, Rejection
+from diamond.runtime.planning.cut_bits import list_fitted_codecs
 from diamond.runtime.planning.decisions import (
     ACCUMULATE,
     Decision,
@@ -110,6 +111,7 @@ class Search:
                 best = self.choose([*results, best])[0]
             else:
                 results = list(self._price_options(best.values, decision))
+                results += self._fit_bits(results, decision)
                 best = self._fit([*results, best])
             self._settled.append((decision, results, best))
         return self.choose([best])[0]
@@ -261,6 +263,18 @@ class Search:
                     reason = bounds.rule_out_keeping_more(self.pricer, result, best)
                 best = self._sort([best, result])[0]
             yield result
+
+    def _fit_bits(self, results: list[Result], decision: Decision) -> list[Result]:
+        """Returns the best result with bits for each cut, if its codec is open."""
+        holes = (x for x in decision.holes if x.kind == "pipeline_compression")
+        hole = next((x for x in holes if not x.domain), None)
+        if hole is None or not (ranked := self._sort(results)):
+            return []
+        return [
+            self._price({**ranked[0].values, hole.path: codec})
+            for codec in list_fitted_codecs(ranked[0], self.pricer.machine)
+            if all(option[hole.path] != codec for option in decision.options)
+        ]
 
     def _develop(self, own: Candidate, axis: str | None, rival: Candidate) -> Candidate:
         """Returns a layout with the best of the settings that it leaves open."""

@@ -26,6 +26,7 @@ from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary import NoCompression, Rotated, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.assembly.stages import find_runnable_stages, has_stage_hosts
+from diamond.runtime.planning import pipelines
 from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.training.session import Session
 
@@ -193,11 +194,30 @@ class StageTraces:
         return self._parts[key]
 
 
-def _count_bits(hosted: HostedPipeline) -> int:
-    """Returns the bits of a value between stages, under `rotated` or no codec."""
-    plain = _VALUE_BITS[hosted.scheme.train.precision]
-    codec = hosted.pipeline.compression
-    return codec.bits if isinstance(codec, Rotated) else plain
+def resize_messages(
+    stage: StageEstimate, old: HostedPipeline, new: HostedPipeline
+) -> StageEstimate:
+    """Returns a stage of `old` with messages for the bits and microbatches of `new`."""
+    growth = old.pipeline.microbatches / new.pipeline.microbatches
+
+    def resize(array: Any, cut: int, *, is_gradient: bool) -> Any:
+        before = _count_bits(old, cut, is_gradient=is_gradient)
+        after = _count_bits(new, cut, is_gradient=is_gradient)
+        size = round(growth * after / before * count_bytes(array))
+        return jax.ShapeDtypeStruct((size,), "uint8")
+
+    index = stage.part.stage
+    return stage._replace(
+        activations=[resize(x, index, is_gradient=False) for x in stage.activations],
+        gradients=[resize(x, index - 1, is_gradient=True) for x in stage.gradients],
+    )
+
+
+def _count_bits(hosted: HostedPipeline, cut: int, *, is_gradient: bool) -> float:
+    """Returns the bits of a value in one message, under `rotated` or no codec."""
+    if isinstance(codec := hosted.pipeline.compression, Rotated):
+        return pipelines.count_bits(codec, cut, is_gradient=is_gradient)
+    return _VALUE_BITS[hosted.scheme.train.precision]
 
 
 def _make_scaling_key(hosted: HostedPipeline) -> Hashable:
@@ -224,19 +244,12 @@ def _scale_stage(
         counts["kernels"] = work.kernels
         programs[name] = Work(**{k: _CAUTION * n for k, n in counts.items()}), traffic
 
-    def resize(arrays: list[Any]) -> list[Any]:
-        factor = growth * _count_bits(new) / _count_bits(old)
-        sizes = (round(factor * count_bytes(each)) for each in arrays)
-        return [jax.ShapeDtypeStruct((size,), "uint8") for size in sizes]
-
     # An unknown part of the temporaries does not grow with the examples.
     least = {name: int(min(growth, 1) * n) for name, n in stage.temporaries.items()}
-    return stage._replace(
+    return resize_messages(stage, old, new)._replace(
         plan=replace(stage.plan, accumulate=round(stage.plan.accumulate / growth)),
         programs=programs,
         temporaries=least | {"update": stage.temporaries["update"]},
-        activations=resize(stage.activations),
-        gradients=resize(stage.gradients),
         kept=round(growth * stage.kept),
         products=round(growth * stage.products),
     )

@@ -14,12 +14,12 @@ from diamond.compiler.islands.stages.balance import balance_blocks
 from diamond.compiler.islands.stages.cut import get_bottleneck
 from diamond.compiler.islands.stages.timing import estimate_pipeline_time
 from diamond.compiler.parallelism.pipeline import count_microbatches
-from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline
 from diamond.dsl.vocabulary.queries import site_hardware as sites
 from diamond.runtime.comparison.intervals import MARGIN
 from diamond.runtime.planning import pipelines
 from diamond.runtime.planning.candidates import Candidate, Pricer
+from diamond.runtime.planning.cut_bits import list_fitted_codecs
 
 # Nothing is compressed for a link that takes less than this share of a step.
 _LEAST_WAIT = 0.01
@@ -49,13 +49,12 @@ def iter_nearby_pipelines(
     own = candidate.plan.axis(axis).strategy
     if not isinstance(own, Pipeline) or _exceeds_all_devices(candidate, pricer):
         return
-    codec = format_term(own.compression, with_defaults=True)
+    codec = pipelines.format_codec(own.compression)
     # What does not fit is ranked by its memory, so each codec would be traced in vain.
     fits = candidate.memory <= pricer.count_usable_bytes(candidate)
     if fits and (_uses_link(candidate, axis) or codec != "none"):
-        yield [
-            pipelines.write(own.microbatches, x, own.blocks) for x in pipelines.CODECS
-        ]
+        codecs = *pipelines.CODECS, *list_fitted_codecs(candidate, pricer.machine)
+        yield [pipelines.write(own.microbatches, x, own.blocks) for x in codecs]
     counts = pipelines.list_microbatches(own.microbatches * _count_rows(candidate))
     fewer = [count for count in counts if count < own.microbatches]
     more = [count for count in counts if count > own.microbatches]

@@ -119,6 +119,20 @@ def test_another_family_needs_only_its_import(call, hub):
     assert not hub.list_weights()
 
 
+def test_the_slowest_home_goes_last_and_the_middle_sends_fewer_bits(call):
+    write_chat_model(Path("tiny"), model_type="gemma4")
+    code, out, err = new(call, "tiny", "l4,22,80", "rtx3060,10,100", "rtx4090,40,100")
+    assert code == 0, err
+    scheme, _ = load_text(FILE.read_text())
+    sites, coordinator = scheme.hardware
+    assert scheme.device == ("l4", "rtx4090", "rtx3060")
+    assert sites.bandwidth == (22e6, 40e6, 10e6)
+    assert "site 2 is the rtx3060 with 10 Mbit/s up, from --site number 2" in out
+    assert scheme.parallelism[0].strategy.compression.gradient_bits == (1, 3)
+    # Of the 12 bits that are relayed for a value, 11 leave the first home and 8 come.
+    assert (coordinator.bandwidth, coordinator.down) == (24e6, 120e6)
+
+
 def test_a_missing_template_and_a_broken_line_are_settled_and_told(call):
     write_chat_model(Path("tiny"), model_type="gemma4")
     Path("tiny/chat_template.jinja").unlink()

@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.runtime.tasks.task import make_task
 from tests.helpers import products
+from tests.helpers.cut_bits import draw_cut_bits
 from tests.helpers.experts import EXPERT
 from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, cut_scheme
 
@@ -120,6 +121,7 @@ def _drawn(draw: random.Random) -> Scheme:
         microbatches=draw.choice((2, 3, 5, 6)),
         compression=draw.choice(BOUNDARY_CODECS),
     )
+    term = draw_cut_bits(term, num_stages=2)
     # An ignored token gives the microbatches unequal numbers of counted tokens.
     loss = draw.choice(({}, {"loss": CrossEntropy(ignore=3)}))
     return piped(term, 2, *outer, accumulate=draw.choice((1, 2, 3)), **loss)

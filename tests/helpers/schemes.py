@@ -66,6 +66,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from tests.helpers import products
+from tests.helpers.cut_bits import draw_cut_bits
 
 STEPS = 50
 NAMES = ("site", "host", "chip")
@@ -419,13 +420,14 @@ def _draw_pipeline(
     codec = rng.choice((NoCompression(), Cast("bf16"), Cast("fp8_e4m3"), Int8(block=8)))
     cuts = sorted(rng.choices(range(layers + 1), k=num_stages - 1))
     blocks = tuple(b - a for a, b in itertools.pairwise((0, *cuts, layers)))
-    return Pipeline(
+    pipeline = Pipeline(
         schedule,
         microbatches=rng.choice((2, 3, 5)),
         chunks=2 if schedule == "interleaved" else 1,
         compression=Rotated(rng.choice((3, 4, 8))) if "rotated" in wanted else codec,
         blocks=blocks if rng.random() < 0.3 else (),
     )
+    return draw_cut_bits(pipeline, num_stages)
 
 
 def _draw_text(rng: random.Random, wanted: set[str], batch: int) -> Text:

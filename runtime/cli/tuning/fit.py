@@ -3,7 +3,7 @@
 The sites are always the stages of one pipeline, since replicas would each need the
 conversations. If no cut fits, the frozen weights are rounded to four bits, and then
 the rows are halved. `plan` only offers such changes, but a new scheme has no settings
-of the user's to keep.
+of the user's to keep. For the same reason, the homes may change places.
 """
 
 from dataclasses import dataclass, replace
@@ -13,9 +13,15 @@ from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary import Rotated, Scheme
 from diamond.dsl.vocabulary.queries.site_hardware import list_devices
 from diamond.runtime.assembly.whole_run import WholeRun
-from diamond.runtime.cli.tuning.homes import CPU, choose_precision, format_machines
+from diamond.runtime.cli.tuning.homes import (
+    CPU,
+    choose_precision,
+    format_machines,
+    order_homes,
+)
 from diamond.runtime.cli.tuning.job import Job
 from diamond.runtime.cli.tuning.length import choose_length
 from diamond.runtime.cli.tuning.model import WEIGHT_BYTES
@@ -33,7 +39,7 @@ SHORTEST_ROW = 256  # Rows are not halved below this.
 _STRATEGY = "parallelism.site"
 # Until a model is imported, its weights may take this share of the cards' memory.
 _GUESSED_SHARE = 0.5
-# Until then, activations get four bits if an upload has fewer bits a second than this.
+# The first guess has the fewest bits if an upload has fewer bits a second than this.
 _THIN_UPLOAD = 100e6
 _WAYS_OUT = "add a --site, or choose a smaller model"
 
@@ -55,11 +61,13 @@ class Fit:
         job: The job, with any changes.
         usable: The bytes that each site may use.
         estimate: Its costs, which are unknown until its model is imported.
+        order: For each of the job's homes, its index among those that were given.
     """
 
     job: Job
     usable: list[int]
     estimate: Estimate | None
+    order: list[int]
 
 
 def count_weight_bytes(job: Job) -> float:
@@ -70,6 +78,9 @@ def count_weight_bytes(job: Job) -> float:
 
 def fit_job(job: Job, note: NoteFn) -> Fit:
     """Returns a job with its pipeline, or raises `InvalidSchemeError` if none fits."""
+    codec = _guess_codec(job)
+    order = order_homes(job.homes, codec)
+    job = replace(job, homes=tuple(job.homes[index] for index in order), codec=codec)
     machine, usable = _look_up_cards(job, note)
     # Arithmetic spares the traces of what cannot fit.
     share = _GUESSED_SHARE if job.model.needs_import else 1
@@ -82,22 +93,43 @@ def fit_job(job: Job, note: NoteFn) -> Fit:
             f"{format_bytes(sum(usable))} in all: {_WAYS_OUT}"
         )
     if job.model.needs_import:
-        return Fit(replace(job, pipeline=_guess_pipeline(job)), usable, estimate=None)
+        job = replace(job, pipeline=_guess_pipeline(job))
+        return Fit(job, usable, estimate=None, order=order)
     while True:
         weights = " and weights in four bits" if job.quantizes else ""
         note(f"trying rows of {job.length.context:,} tokens{weights}")
         search, best = _plan(job, machine)
         if search.fits(best):
-            job = replace(job, pipeline=best.values.get(_STRATEGY, ""))
-            return Fit(job, usable, _estimate(search.pricer, best))
+            job = _adopt_pipeline(job, best)
+            # The coordinator's share of its home's link depends on the chosen bits.
+            scheme = replace(best.scheme, hardware=_load_machines(job).hardware)
+            estimate = _estimate(search.pricer, best._replace(scheme=scheme))
+            return Fit(job, usable, estimate=estimate, order=order)
         job = _shrink(job, best, search.pricer)
+
+
+def _adopt_pipeline(job: Job, best: Candidate) -> Job:
+    codec = best.hosted.pipeline.compression if best.hosted else None
+    return replace(
+        job,
+        pipeline=best.values.get(_STRATEGY, ""),
+        codec=codec if isinstance(codec, Rotated) else None,
+    )
+
+
+def _load_machines(job: Job) -> Scheme:
+    """Returns a scheme with nothing but the hardware and the precision of a job."""
+    machines = format_machines(
+        job.homes, "zero", first_home_serves=True, codec=job.codec
+    )
+    train = f"train {{ precision = {choose_precision(job.homes)} }}"
+    scheme, _ = load_text(f"{train}\n{machines}")
+    return scheme
 
 
 def _look_up_cards(job: Job, note: NoteFn) -> tuple[Machine, list[int]]:
     """Returns the speeds for the planner, and the memory of each site."""
-    machines = format_machines(job.homes, "zero", first_home_serves=False)
-    train = f"train {{ precision = {choose_precision(job.homes)} }}"
-    scheme, _ = load_text(f"{train}\n{machines}")
+    scheme = _load_machines(job)
     machine = find_machine(scheme, note)
     assert machine is not None
     usable = [count_usable_bytes(device) for device in list_devices(scheme)]
@@ -105,11 +137,18 @@ def _look_up_cards(job: Job, note: NoteFn) -> tuple[Machine, list[int]]:
 
 
 def _guess_pipeline(job: Job) -> str:
-    """Returns the pipeline that needs the least memory, with a codec for its links."""
+    """Returns the pipeline that needs the least memory, with the job's codec."""
+    return pipelines.write(job.length.batch, pipelines.format_codec(job.codec))
+
+
+def _guess_codec(job: Job) -> Rotated:
+    """Returns a codec for the links, before the time of computing is known."""
     is_thin = len(job.homes) > 1 and any(
         home.rates.up < _THIN_UPLOAD and CPU not in home.cards for home in job.homes
     )
-    return pipelines.write(job.length.batch, f"rotated(bits = {4 if is_thin else 8})")
+    if is_thin:
+        return pipelines.make_leanest(job.num_sites, is_tuning=True)
+    return Rotated(bits=8)
 
 
 @pause_collector()

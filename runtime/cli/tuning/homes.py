@@ -9,9 +9,12 @@ from dataclasses import dataclass
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary import Rotated
 from diamond.dsl.vocabulary.hardware import ACCELERATORS, MEASURED
 from diamond.dsl.vocabulary.queries.site_hardware import Rates, find_slowest_rates
 from diamond.runtime.failures import SetupError
+from diamond.runtime.planning.pipelines import list_stage_bits
+from diamond.runtime.planning.site_order import choose_order
 
 CPU = "cpu"
 _FORM = (
@@ -59,6 +62,11 @@ def list_cards(homes: Iterable[Home]) -> list[str]:
     return [card for home in homes for card in home.cards]
 
 
+def order_homes(homes: Sequence[Home], codec: Rotated) -> list[int]:
+    """Returns the indices of the homes, in the order in which they take the stages."""
+    return choose_order([[_share_link(x)] * len(x.cards) for x in homes], codec)
+
+
 def choose_precision(homes: Iterable[Home]) -> str:
     """Returns the `precision` of a scheme. Most CPUs only emulate bf16."""
     return "fp32" if CPU in list_cards(homes) else "bf16"
@@ -93,9 +101,16 @@ def _add_unit(figure: str, unit: str) -> str:
 
 
 def format_machines(
-    homes: Sequence[Home], strategy: str, *, first_home_serves: bool
+    homes: Sequence[Home],
+    strategy: str,
+    *,
+    first_home_serves: bool,
+    codec: Rotated | None = None,
 ) -> str:
-    """Returns the blocks `hardware`, `mesh` and `parallelism`, as far as needed."""
+    """Returns the blocks `hardware`, `mesh` and `parallelism`, as far as needed.
+
+    Without a `codec`, all messages that the first home relays count as equally large.
+    """
     cards = list_cards(homes)
     device = cards[0] if len(cards) == 1 else _format_list(cards)
     if CPU in cards:
@@ -117,7 +132,7 @@ def format_machines(
     latency = _format_figures(f"{1000 * link.latency:g} ms" for link in links)
     lines.append(f"link site = {up}, {latency}, down = {down}")
     if first_home_serves and len(homes) > 1:
-        lines += _format_coordinator(homes[0], len(cards))
+        lines += _format_coordinator(homes[0], len(cards), codec or Rotated())
     mesh = f"mesh {{ site = {len(cards)} }}"
     return "\n".join([*lines, "}\n", mesh, f"parallelism {{ {strategy} over site }}"])
 
@@ -127,15 +142,16 @@ def _share_link(home: Home) -> Rates:
     return home.rates._replace(up=home.rates.up / count, down=home.rates.down / count)
 
 
-def _format_coordinator(home: Home, num_sites: int) -> list[str]:
+def _format_coordinator(home: Home, num_sites: int, codec: Rotated) -> list[str]:
     """Returns the lines on the link of a coordinator at the first stages' home."""
     # The cost model charges this link for both messages of a microbatch at each cut.
-    num_relayed = 2 * (num_sites - 1)
-    num_remote = num_relayed - (2 * len(home.cards) - 1)
-    up = _format_rate(home.rates.up * num_relayed / num_remote)
-    down = _format_rate(home.rates.down * num_relayed / num_remote)
+    loads = list_stage_bits(codec, num_sites)
+    remote = loads[len(home.cards) :]
+    relayed = sum(load.sent for load in loads)
+    up = _format_rate(home.rates.up * relayed / sum(x.received for x in remote))
+    down = _format_rate(home.rates.down * relayed / sum(x.sent for x in remote))
     return [
-        f"# Site 0's machine serves. Its link counts {num_relayed}/{num_remote} times, "
+        "# Site 0's machine serves. Its link counts as faster, "
         "since what it relays to or",
         "# from its own stages stays there. For a separate server, write its rates.",
         f"link coordinator = {up}, down = {down}",

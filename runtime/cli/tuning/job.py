@@ -9,6 +9,7 @@ from pathlib import Path
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.syntax.formatter import format_text
+from diamond.dsl.vocabulary import Rotated
 from diamond.runtime.cli.new_templates import read_template
 from diamond.runtime.cli.tuning.homes import (
     Home,
@@ -37,6 +38,7 @@ class Job:
         length: The rows, the batch and the epochs.
         quantizes: Whether the frozen weights are rounded to NF4.
         pipeline: The strategy over the sites, if there are several.
+        codec: The codec in `pipeline`, if it has one.
     """
 
     file: Path
@@ -46,6 +48,7 @@ class Job:
     length: Length
     quantizes: bool = False
     pipeline: str = "auto"
+    codec: Rotated | None = None
 
     @property
     def num_sites(self) -> int:
@@ -82,7 +85,9 @@ class Job:
             archive=min(2 * period, length.steps),
             precision=choose_precision(self.homes),
             accumulate=f"accumulate = {length.batch}" if self.num_sites == 1 else "",
-            machines=format_machines(self.homes, self.pipeline, first_home_serves=True),
+            machines=format_machines(
+                self.homes, self.pipeline, first_home_serves=True, codec=self.codec
+            ),
         )
         return Source(str(self.file), format_text(Source(str(self.file), text)))
 

@@ -13,6 +13,7 @@ from diamond.compiler.cost.memory import fits_barely
 from diamond.compiler.plan.transports import FRAME_RATIO
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_seconds
 from diamond.dsl.vocabulary import Rotated
+from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.cli.tuning.fit import Estimate, Fit, count_weight_bytes
 from diamond.runtime.cli.tuning.homes import CPU, Home, list_cards
 from diamond.runtime.cli.tuning.job import Job
@@ -36,6 +37,7 @@ def describe_fit(fit: Fit, wanted_context: int) -> str:
         f"{format_count(length.epochs, 'epoch')}: {format_count(length.steps, 'step')} "
         f"of {format_count(length.batch, 'row')} with {length.context:,} tokens",
         *_iter_changes(job, wanted_context),
+        *_iter_moves(fit),
     ]
     if fit.estimate:
         lines += _iter_sites(fit, fit.estimate)
@@ -80,6 +82,32 @@ def _iter_changes(job: Job, wanted_context: int) -> Iterator[str]:
         yield "the invalid conversations named above are left out (`invalid = drop`)"
 
 
+def _iter_moves(fit: Fit) -> Iterator[str]:
+    """Yields which home gets which invitation, unless that is the order of `--site`."""
+    if fit.order == sorted(fit.order):
+        return
+    yield "a stage in the middle sends both ways, so the homes have changed places:"
+    sites = itertools.count()
+    for given, home in zip(fit.order, fit.job.homes, strict=True):
+        upload = f"{home.rates.up / 1e6:g} Mbit/s up"
+        for card in home.cards:
+            yield (
+                f"  site {next(sites)} is the {card.partition('(')[0]} with {upload}, "
+                f"from --site number {given + 1}"
+            )
+
+
+def _describe_bits(codec: Rotated) -> str:
+    def format_range(bits: float | tuple[float, ...]) -> str:
+        values = bits if isinstance(bits, tuple) else (bits,)
+        return " to ".join(f"{x:g}" for x in sorted({min(values), max(values)}))
+
+    text = f"for the links' sake, activations travel in {format_range(codec.bits)} bits"
+    if codec.gradient_bits:
+        text += f", and gradients in {format_range(codec.gradient_bits)}"
+    return text
+
+
 def _iter_sites(fit: Fit, estimate: Estimate) -> Iterator[str]:
     stages = estimate.candidate.stages
     for site, card in enumerate(list_cards(fit.job.homes)):
@@ -96,9 +124,8 @@ def _iter_sites(fit: Fit, estimate: Estimate) -> Iterator[str]:
 
 def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
     whole = estimate.whole
-    hosted = estimate.candidate.hosted
-    if hosted and isinstance(codec := hosted.pipeline.compression, Rotated):
-        yield f"for the links' sake, activations travel in {codec.bits} bits"
+    if job.codec:
+        yield _describe_bits(job.codec)
     yield f"training takes about {format_seconds(whole.run.seconds)}"
     is_faster = estimate.direct_seconds < _NOTABLE_SHARE * whole.run.seconds
     if is_faster and len(job.homes) > 1:
@@ -170,11 +197,11 @@ def _iter_shared_joins(job: Job) -> Iterator[str]:
     for site, (home, card) in enumerate(places):
         if site and len(home.cards) > 1:
             yield f"# Site {site} shares its machine, and so joins with:"
-            run = f"runs/{job.file.stem}"
+            run = Path("runs", job.file.stem)
             if home is job.homes[0] and len(job.homes) > 1:
                 # Many routers do not let a home dial its own public address.
                 yield f"diamondc invite {run} --site {site} --address 127.0.0.1:8443"
-            join = f"diamondc join INVITATION --out {run}-site{site}"
+            join = f"diamondc join INVITATION --out {name_site_directory(run, site)}"
             yield _select_card(home, card) + join
 
 
