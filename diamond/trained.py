@@ -6,7 +6,7 @@ subcommand of the same name.
 """
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +15,10 @@ from flax import nnx
 from diamond.compiler.compat import suspend_user_mesh
 from diamond.runtime.assembly.homes import open_to_read
 from diamond.runtime.devices import keep_precision
+from diamond.runtime.inference.decoders import Sampling
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
-from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.inference.sample import answer_messages, sample_text
 from diamond.runtime.inference.sums import MAIN_TABLE, read_findings
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.files import to_local_path
@@ -170,14 +171,18 @@ def tabulate(out: str | Path, table: str | None = None) -> list[dict[str, Any]]:
 @suspend_user_mesh()
 def sample(
     out: str | Path,
-    prompt: str = "\n",
+    prompt: str | Sequence[Mapping[str, str]] = "\n",
     tokens: int = 200,
     *,
     temperature: float = 1.0,
     seed: int = 0,
     top_p: float = 1.0,
+    chat: bool = False,
+    adapter: bool = True,
 ) -> str:
-    """Generates text with a run's language model.
+    """Generates text with a run's language model, or has it answer in a chat.
+
+    If this machine serves the run to the stages of a pipeline, those compute the text.
 
     Without `pretrained` weights, the model attends to at most `context` tokens, as in
     training.
@@ -188,15 +193,18 @@ def sample(
 
     Args:
         out: The run directory of a `transformer` or an imported language model.
-        prompt: The text to continue.
+        prompt: The text to continue. It may also be a conversation to answer, as a list
+            of messages like `{"role": "user", "content": "Hi"}`.
         tokens: Number of tokens to generate. Tokens are bytes unless the data has a
             `tokenizer`.
         temperature: Softmax temperature. 0 selects greedy decoding.
         seed: Random seed for sampling.
         top_p: Draws among the fewest tokens that have this probability together.
+        chat: Whether a text as `prompt` is a user's message, to be answered.
+        adapter: If false, LoRA's adapters are left out, for a comparison.
 
     Returns:
-        The prompt followed by the generated text.
+        The prompt followed by the generated text, or in a chat only the answer.
 
     Raises:
         diamond.runtime.failures.Failure: If `out` contains no such run.
@@ -213,7 +221,18 @@ def sample(
         'def '
     """
     out = open_to_read(out)
+    if chat and isinstance(prompt, str):
+        prompt = [{"role": "user", "content": prompt}]
+    if not isinstance(prompt, str):
+        sampling = Sampling(temperature=temperature, seed=seed, top_p=top_p)
+        return answer_messages(out, prompt, tokens, sampling, uses_adapters=adapter)
     chunks = sample_text(
-        out, prompt, tokens, temperature=temperature, seed=seed, top_p=top_p
+        out,
+        prompt,
+        tokens,
+        uses_adapters=adapter,
+        temperature=temperature,
+        seed=seed,
+        top_p=top_p,
     )
     return "".join(chunks)

@@ -16,6 +16,7 @@ of these imports only from those above it:
     base_model/    makes sure that all have the same pretrained or imported model
     replicas/      has what both ends need if the sites are whole replicas
     stages/        has what both ends need if the sites are stages
+    generation/    generates text through the stages, for `sample`
     disclosure/    tells a site's user what will leave the site
     copies/        moves checkpoints of stages between the sites and the coordinator
     decoding.py    lists all kinds of message that each end takes

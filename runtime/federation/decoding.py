@@ -1,18 +1,19 @@
 """Lists all kinds of message that each end takes, and gives a message its class.
 
-They are those of the steps (`messages/protocol.py`) and those that move checkpoints
-(`copies/protocol.py`).
+They are those of the steps (`messages/protocol.py`), those that move checkpoints
+(`copies/protocol.py`), and those that generate text (`generation/protocol.py`).
 """
 
 from diamond.runtime.actors.messages import FieldError, Message, index_kinds, to_typed
 from diamond.runtime.actors.rounds.protocol import Instruct
 from diamond.runtime.federation.copies import protocol as copy_protocol
+from diamond.runtime.federation.generation import protocol as text_protocol
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.protocol import MaskedDone, MaskedSums, refuse
 
-FROM_SITE = protocol.FROM_SITE | copy_protocol.FROM_SITE
+FROM_SITE = protocol.FROM_SITE | copy_protocol.FROM_SITE | text_protocol.FROM_SITE
 FROM_MASKED_SITE = FROM_SITE | index_kinds(MaskedDone, MaskedSums)
-TO_SITE = protocol.TO_SITE | copy_protocol.TO_SITE
+TO_SITE = protocol.TO_SITE | copy_protocol.TO_SITE | text_protocol.TO_SITE
 
 
 def decode_at_site(message: Message) -> Message:

@@ -7,6 +7,7 @@ jobs follows:
 * `predict.py` applies the model. `new_examples.py` and `tree_inputs.py` prepare the
   inputs as in training, and `prediction_files.py` writes the outputs.
 * `sample.py` continues a text or a conversation, token by token (`decoders.py`).
+  For a pipeline that is being served, `served.py` asks the sites instead.
 * `export.py` writes the weights for other libraries. `export_target.py` checks what it
   may overwrite, and `export_torch.py` adds what a PyTorch model needs. For an imported
   model, `export_published.py` restores the download's form, and `export_peft.py`

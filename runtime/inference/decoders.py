@@ -2,7 +2,8 @@
 
 `sample_tokens` is the loop, and calls a decoder for each token. `CachedDecoder` serves
 the built-in transformer, and caches keys and values. `PlainDecoder` serves any other
-causal model, and reads the whole text again for each token.
+causal model, and reads the whole text again for each token. `served.py` has a third
+decoder, which asks the stages of a served pipeline.
 
 The transformer has no separate decoding mode. It does support sequence parallelism, in
 which a device holds only some of the tokens, and a `SequenceGroup` object computes
@@ -11,8 +12,11 @@ place. The new tokens count as the ones that the device holds, and the keys and 
 of all earlier tokens come from the cache.
 """
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import itertools
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -20,14 +24,19 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum
-from diamond.compiler.step.task import Params
+from diamond.compiler.step.model_variables import join_trees
+from diamond.compiler.step.task import Params, make_zeros
 from diamond.dsl.vocabulary.hub.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.inference.placement import explain_full_device
+from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.models.segments import map_activations
 
 # This many tokens of a prompt are computed in one pass, so that the weights are read
 # from memory once for all of them.
@@ -35,6 +44,56 @@ CHUNK_TOKENS = 32
 # If the model has no limit on its positions, the cache starts with room for this many
 # tokens. It doubles when it is full, and each new size is compiled anew.
 FIRST_CACHE_TOKENS = 1024
+
+
+class Sampling(NamedTuple):
+    """The settings by which tokens are drawn, which `diamond.sample` documents."""
+
+    temperature: float = 1.0
+    seed: int = 0
+    top_p: float = 1.0
+
+    def draw(self, logits: Any, position: int) -> int:
+        """Returns the token that follows `position`."""
+        if self.temperature == 0:
+            return int(logits.argmax())
+        logits = logits / self.temperature
+        if self.top_p < 1:
+            order = np.argsort(-logits)
+            mass = np.cumsum(np.exp(logits[order] - logits.max()), dtype=np.float64)
+            logits[order[np.searchsorted(mass, self.top_p * mass[-1]) + 1 :]] = -np.inf
+        key = jax.random.fold_in(jax.random.key(self.seed), position)
+        return int(jax.random.categorical(key, logits))
+
+
+class Decoder(ABC):
+    """Chooses the tokens of a language model.
+
+    Attributes:
+        num_positions: The most tokens that a text may have, if there is a limit.
+    """
+
+    num_positions: int | None
+
+    @abstractmethod
+    def draw(self, ids: list[int], sampling: Sampling, vocab_size: int | None) -> int:
+        """Returns a token that follows `ids`, and is below `vocab_size`."""
+
+    def close(self) -> None:  # noqa: B027
+        """Releases any other machines that compute for this decoder."""
+
+
+class _LocalDecoder(Decoder):
+    """A decoder whose model is on this machine's device."""
+
+    @abstractmethod
+    def __call__(self, ids: list[int]) -> Any:
+        """Returns the logits of the token after `ids`."""
+
+    def draw(self, ids: list[int], sampling: Sampling, vocab_size: int | None) -> int:
+        with explain_full_device():
+            logits = np.asarray(self(ids))
+        return sampling.draw(logits[:vocab_size], len(ids) - 1)
 
 
 class KVCache(NamedTuple):
@@ -103,11 +162,13 @@ class CachedAttention:
         return jnp.moveaxis(output, 3, 1).reshape(q.shape).astype(values.dtype)
 
 
-class PlainDecoder:
+class PlainDecoder(_LocalDecoder):
     """Decodes without a cache, by running a causal model on all tokens each time.
 
     The model takes a fixed number of tokens, so the text is padded with -1.
     """
+
+    num_positions: int
 
     def __init__(
         self,
@@ -128,7 +189,166 @@ class PlainDecoder:
         return self._apply(self._params, x, len(ids) - 1)
 
 
-class CachedDecoder:
+class CachedLayers:
+    """Computes the built-in transformer, or one stage of it, for a few tokens at once.
+
+    The methods' `params` need only the layers that they read, and may have further dims
+    of size 1, as in a training state. Activations are `[1, tokens, channels]`.
+
+    Args:
+        config: The architecture.
+        model: The whole model.
+        shapes: The shapes of all its parameters.
+        blocks: The indices of the blocks to compute, each of which gets a cache.
+        precision: The scheme's `precision`.
+
+    Attributes:
+        run_part: `_trace`, compiled.
+    """
+
+    def __init__(
+        self,
+        config: Transformer,
+        model: FunctionalModule,
+        *,
+        shapes: Params,
+        blocks: range,
+        precision: str,
+    ) -> None:
+        self._config = config
+        self._model = model
+        self._shapes = _select_layers(shapes, 0)
+        self._blocks = blocks
+        self._dtype = jnp.promote_types(shapes["embed"].dtype, "float32")
+        trace = use_fp32_products(jax.default_backend(), precision)(self._trace)
+        self.run_part = jax.jit(
+            trace, static_argnames=("part", "size"), donate_argnames="cache"
+        )
+        self.clear()
+
+    def clear(self) -> None:
+        """Frees the caches."""
+        self._caches: dict[int, KVCache] = {}
+        self._size = count_positions(self._config) or FIRST_CACHE_TOKENS
+
+    def reserve(self, length: int) -> None:
+        """Makes room in the caches for a text of `length` tokens."""
+        if not self._caches:
+            self._caches = {i: self.make_cache(self._size) for i in self._blocks}
+        while length > self._size:
+            self._size *= 2
+            for index, cache in self._caches.items():
+                self._caches[index] = KVCache(*(jnp.hstack([x, x]) for x in cache))
+
+    def make_cache(self, size: int) -> KVCache:
+        """Returns one block's empty cache, with room for `size` tokens."""
+        config = self._config
+        head_dim = config.head_dim or config.width // config.heads
+        shape = (1, size, config.kv_heads or config.heads, head_dim)
+        return KVCache(jnp.zeros(shape, self._dtype), jnp.zeros(shape, self._dtype))
+
+    def pass_blocks(
+        self, params: Params, tokens: Sequence[int], start: int, x: Any = None
+    ) -> Any:
+        """Returns the blocks' output for up to `CHUNK_TOKENS` tokens from `start` on.
+
+        `x` is their input, or None to begin with the embedding.
+        """
+        count = 1 if len(tokens) == 1 else CHUNK_TOKENS
+        if start + count > self._size:  # The cache has no room for the padding.
+            inputs = [None] * len(tokens) if x is None else np.hsplit(x, len(tokens))
+            outputs = [
+                self.pass_blocks(params, [token], start + offset, inputs[offset])
+                for offset, token in enumerate(tokens)
+            ]
+            return np.hstack(outputs)
+        # A short chunk is padded with repeated tokens. Their cache entries are
+        # overwritten before any real token attends to them.
+        repeated = np.arange(count) % len(tokens)
+        padded = np.array(tokens, np.int32)[repeated]
+        run = partial(self.run_part, size=self._size, tokens=padded, start=start)
+        if x is None:
+            x, _ = run("embed", _select_layers(params))
+        else:
+            x = x[:, repeated]
+        for index in self._blocks:
+            x, self._caches[index] = run(
+                "block",
+                _select_layers(params, index),
+                x=x,
+                block_index=index,
+                cache=self._caches[index],
+            )
+        return np.asarray(x)[:, : len(tokens)]
+
+    def compute_logits(self, params: Params, x: Any) -> Any:
+        """Returns the logits that follow the last token of the last block's output."""
+        # The head reads neither the token nor its position.
+        tokens = np.zeros(1, np.int32)
+        logits, _ = self.run_part(
+            "head", _select_layers(params), size=1, tokens=tokens, start=0, x=x[:, -1:]
+        )
+        return logits
+
+    def _trace(
+        self,
+        part: str,
+        layers: Params,
+        *,
+        size: int,
+        tokens: jax.Array,
+        start: jax.Array,
+        x: Any = None,
+        block_index: Any = 0,
+        cache: KVCache | None = None,
+    ) -> tuple[jax.Array, KVCache | None]:
+        """Computes one `part` of the model: "embed", "block" or "head".
+
+        The whole model is traced, with zeros for what `layers` lacks. Only the part's
+        result is returned, so XLA removes the computation of the other parts. A block's
+        weights are an argument, so all blocks share one compiled program.
+        """
+        layers = jax.tree.map(
+            lambda array, like: array.reshape(like.shape),
+            join_trees(make_zeros(self._shapes), layers),
+            self._shapes,
+        )
+        names = map(str, range(self._config.layers))
+        module = self._model.merge(
+            {**layers, "blocks": dict.fromkeys(names, layers["blocks"])}
+        )
+        attention = CachedAttention(
+            position=start,
+            count=len(tokens),
+            cache=cache or self.make_cache(size),
+            window=self._config.window,
+        )
+        module.sequence_group = module.blocks[0].attention.sequence_group = attention
+        results: dict[str, Any] = {}
+
+        def replace_blocks(apply_first: Any, embedded: Any) -> Any:
+            results["embed"] = embedded
+            if x is None:
+                return embedded
+            # After a bottleneck, a stage gets only the channels that are not zero.
+            given = map_activations(lambda y: pad_channels(x, y.shape[-1]), embedded)
+            if part == "block":
+                results["block"] = apply_first(given)
+            return given
+
+        settings = LoopSettings(replace_blocks=replace_blocks, block_index=block_index)
+        with configure_loop(settings):
+            results["head"] = module(tokens[None])[0, 0]
+        # A mixture's routing statistics follow its activations, and are not needed.
+        return jax.tree.leaves(results[part])[0], attention.cache if cache else None
+
+
+def _select_layers(params: Params, index: int | None = None) -> Params:
+    """Returns the layers outside the blocks, with any one block under `blocks`."""
+    return {**params, "blocks": {} if index is None else params["blocks"][str(index)]}
+
+
+class CachedDecoder(_LocalDecoder):
     """Decodes with the built-in transformer, and caches keys and values between calls.
 
     A call computes only the tokens after the prefix that it shares with the previous
@@ -142,91 +362,60 @@ class CachedDecoder:
         params: Params,
         precision: str = "fp32",
     ) -> None:
-        self.num_positions, self._window = count_positions(config), config.window
-        self._model, self._params = model, jax.device_put(params)
-        self._blocks = self._params.pop("blocks")
-        head_dim = config.head_dim or config.width // config.heads
-        size = self.num_positions or FIRST_CACHE_TOKENS
-        shape = (1, size, config.kv_heads or config.heads, head_dim)
-        zeros = jnp.zeros(shape, jnp.promote_types(params["embed"].dtype, "float32"))
-        self._caches = [KVCache(zeros.copy(), zeros.copy()) for _ in self._blocks]
-        self._ids: list[int] = []
-        trace = use_fp32_products(jax.default_backend(), precision)(self._trace)
-        self._run = jax.jit(trace, static_argnums=0, donate_argnames="cache")
-
-    def _trace(
-        self, part: str, params: Params, block: Params, inputs: Any, cache: Any
-    ) -> Any:
-        """Computes one `part` of the model: "embed", "block" or "head".
-
-        The whole model is traced, but only the part's result is returned, so XLA
-        removes the computation of the other parts. A block's weights are an argument,
-        so all blocks share one compiled program.
-        """
-        (tokens, position, block_index, x), results = inputs, dict[str, Any]()
-        module = self._model.merge(
-            {**params, "blocks": dict.fromkeys(self._blocks, block)}
+        self.num_positions = count_positions(config)
+        self._params = jax.device_put(params)
+        self._layers = CachedLayers(
+            config,
+            model,
+            shapes=self._params,
+            blocks=range(config.layers),
+            precision=precision,
         )
-        layer = CachedAttention(position, len(tokens), cache, self._window)
-        module.sequence_group = module.blocks[0].attention.sequence_group = layer
-
-        def replace_blocks(apply_first: Any, embedded: Any) -> Any:
-            results.update(embed=embedded, block=part == "block" and apply_first(x))
-            return embedded if x is None else x
-
-        settings = LoopSettings(replace_blocks=replace_blocks, block_index=block_index)
-        with configure_loop(settings):
-            results["head"] = module(tokens[None])[0, 0]
-        return results[part], layer.cache
+        self._ids: list[int] = []
 
     def __call__(self, ids: list[int]) -> Any:
         """Returns the logits of the token after `ids`."""
-        while len(ids) > (size := self._caches[0].keys.shape[1]):
-            self._caches = jax.tree.map(lambda x: jnp.hstack([x, x]), self._caches)
-        last = len(ids) - 1
-        known = min(len(self._ids), last)
-        start = next((i for i in range(known) if self._ids[i] != ids[i]), known)
-        while start <= last:
-            count = CHUNK_TOKENS if start < min(last, size - CHUNK_TOKENS) else 1
-            # A short chunk is padded with repeated tokens. Their cache entries are
-            # overwritten before any real token attends to them.
-            tokens, x = np.resize(np.array(ids[start:], np.int32), count), None
-            parts = [("embed", 0), *(("block", i) for i in range(len(self._blocks)))]
-            for part, i in parts + [("head", 0)] * (start == last):
-                x, self._caches[i] = self._run(
-                    part,
-                    self._params,
-                    self._blocks[str(i)],
-                    (tokens, start, i, x),
-                    self._caches[i],
-                )
-            start += max(1, min(count, last - start))
+        self._layers.reserve(len(ids))
+        for chunk in list_chunks(count_cached(self._ids, ids), len(ids)):
+            x = self._layers.pass_blocks(self._params, ids[chunk], chunk.start)
         self._ids = list(ids)
-        return x
+        return self._layers.compute_logits(self._params, x)
 
 
-class Sampling(NamedTuple):
-    """The settings by which tokens are drawn, which `diamond.sample` documents."""
+def count_cached(former: Sequence[int], ids: Sequence[int]) -> int:
+    """Returns how many of `ids` need not be computed after the text `former`.
 
-    temperature: float = 1.0
-    seed: int = 0
-    top_p: float = 1.0
+    The last token is always computed, since no cache has its logits.
+    """
+    known = min(len(former), len(ids) - 1)
+    return next((i for i in range(known) if former[i] != ids[i]), known)
 
-    def draw(self, logits: Any, position: int) -> int:
-        """Returns the token that follows `position`."""
-        if self.temperature == 0:
-            return int(logits.argmax())
-        logits = logits / self.temperature
-        if self.top_p < 1:
-            order = np.argsort(-logits)
-            mass = np.cumsum(np.exp(logits[order] - logits.max()), dtype=np.float64)
-            logits[order[np.searchsorted(mass, self.top_p * mass[-1]) + 1 :]] = -np.inf
-        key = jax.random.fold_in(jax.random.key(self.seed), position)
-        return int(jax.random.categorical(key, logits))
+
+def list_chunks(start: int, length: int) -> list[slice]:
+    """Divides the rest of a text into passes, of which the last has a single token.
+
+    Example:
+        >>> [(chunk.start, chunk.stop) for chunk in list_chunks(3, 41)]
+        [(3, 35), (35, 40), (40, 41)]
+    """
+    bounds = [*range(start, length - 1, CHUNK_TOKENS), length - 1, length]
+    return list(itertools.starmap(slice, itertools.pairwise(bounds)))
+
+
+def limit_window(config: Transformer, train: Train) -> Transformer:
+    """Keeps a model that was not pretrained from attending further than in training."""
+    if train.pretrained is not None:
+        return config
+    return replace(config, window=min(config.window or config.context, config.context))
+
+
+def disable_adapters(tensors: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns weights by their dotted paths, with adapters that add nothing."""
+    return {name: 0 * x if is_adapter_param(name) else x for name, x in tensors.items()}
 
 
 def sample_tokens(
-    decoder: PlainDecoder | CachedDecoder,
+    decoder: Decoder,
     prompt: Sequence[int],
     num_tokens: int,
     sampling: Sampling,
@@ -248,7 +437,5 @@ def sample_tokens(
             f"generated text have {length} tokens: lower `--tokens`"
         )
     while len(ids) < length:
-        with explain_full_device():
-            logits = np.asarray(decoder(ids))
-        ids.append(sampling.draw(logits[:vocab_size], len(ids) - 1))
+        ids.append(decoder.draw(ids, sampling, vocab_size))
         yield ids[-1]

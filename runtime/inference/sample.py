@@ -1,29 +1,34 @@
 """Continues a text, or holds a conversation, with the language model of a run.
 
-Both begin with `_open_model`, which returns the run's model and its tokenizer.
-`sample_text` then yields text as it is sampled, until an end token comes or enough
-tokens are drawn. A `Conversation` keeps the turns so far, and renders them for the
-model with the run's chat template.
+Both begin with `_open_model`, which returns the run's decoder and its tokenizer. The
+decoder asks the sites if the run is a pipeline that is being served, and otherwise
+loads the model. `sample_text` then yields text as it is sampled, until an end token
+comes or enough tokens are drawn. A `Conversation` keeps the turns so far, and renders
+them for the model with the run's chat template.
 """
 
 import codecs
+import contextlib
 import itertools
 import sys
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from diamond.dsl.vocabulary.data import Text, get_variables
 from diamond.dsl.vocabulary.hub.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.data.corpus import encoder
 from diamond.runtime.data.corpus.open import UNKNOWN_TOKENS
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.old_formats import find_rules
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import (
+    DataError,
     InvalidSchemeError,
+    RunError,
+    SetupError,
     as_data_error,
     wrap_value_errors,
 )
@@ -34,10 +39,14 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
     find_end_tokens,
 )
 from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.inference import served
 from diamond.runtime.inference.decoders import (
     CachedDecoder,
+    Decoder,
     PlainDecoder,
     Sampling,
+    disable_adapters,
+    limit_window,
     sample_tokens,
 )
 from diamond.runtime.inference.placement import explain_full_device, place_weights
@@ -48,8 +57,22 @@ from diamond.runtime.storage.run_layout import RunDirectory
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
 
 
+class _TextFormat(NamedTuple):
+    """A run's tokenizer, the tokens that end a text, and the files of its base."""
+
+    tokenizer: "_ByteTokenizer | _SubwordTokenizer"
+    end_tokens: list[int]
+    files: dict[str, bytes]
+
+
 def sample_text(
-    run_dir: Path, prompt: str, num_tokens: int, note: LogFn = no_log, **sampling: Any
+    run_dir: Path,
+    prompt: str,
+    num_tokens: int,
+    note: LogFn = no_log,
+    *,
+    uses_adapters: bool = True,
+    **sampling: Any,
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 
@@ -59,41 +82,88 @@ def sample_text(
     Raises:
         InvalidSchemeError: If the run has no language model, or too few positions.
     """
-    run = read_run(run_dir, defers=True, note=note)
-    decoder, tokenizer, end_tokens, _ = _open_model(run, note)
+    run, decoder, text_format = _open_model(run_dir, uses_adapters, note)
+    tokenizer, end_tokens, _ = text_format
     rules = find_rules(RunDirectory(run.directory).find_old_format())
     prompt_ids = tokenizer.encode(prompt, begins=not rules.omits_first_tokens)
     settings = Sampling(**sampling)
     tokens = sample_tokens(
         decoder, prompt_ids, num_tokens, settings, tokenizer.vocab_size
     )
-    try:
-        # Start the generator, so that invalid arguments fail before any text is output.
-        first_tokens = list(itertools.islice(tokens, 1))
-    except ValueError as error:
-        raise InvalidSchemeError(str(error)) from error
-    yield prompt
-    tokens = itertools.chain(first_tokens, tokens)
-    tokens = itertools.takewhile(lambda token: token not in end_tokens, tokens)
-    yield from tokenizer.decode(prompt_ids, tokens)
+    with contextlib.closing(decoder):
+        try:
+            # Start the generator, so that invalid arguments fail before any output.
+            first_tokens = list(itertools.islice(tokens, 1))
+        except ValueError as error:
+            raise InvalidSchemeError(str(error)) from error
+        yield prompt
+        tokens = itertools.chain(first_tokens, tokens)
+        tokens = itertools.takewhile(lambda token: token not in end_tokens, tokens)
+        yield from tokenizer.decode(prompt_ids, tokens)
+
+
+def answer_messages(
+    run_dir: Path,
+    messages: Sequence[Mapping[str, str]],
+    num_tokens: int,
+    sampling: Sampling,
+    *,
+    uses_adapters: bool,
+) -> str:
+    """Returns the answer to the last of a conversation's messages, or raises.
+
+    Raises:
+        ValueError: If a message is malformed, or the last one is not the user's.
+    """
+    are_messages = all(
+        isinstance(message, Mapping)
+        and all(isinstance(message.get(key), str) for key in ("role", "content"))
+        for message in messages
+    )
+    if not (messages and are_messages and messages[-1]["role"] == "user"):
+        raise ValueError(
+            "each message of `prompt` needs a `role` and a `content`, and the last one "
+            'must be the user\'s, as in `[{"role": "user", "content": "Hi"}]`'
+        )
+    turns = [dict(message) for message in messages]
+    system = turns.pop(0)["content"] if turns[0]["role"] == "system" else None
+    question = turns.pop()["content"]
+    conversation = Conversation(
+        run_dir, system, no_log, turns=turns, uses_adapters=uses_adapters
+    )
+    with contextlib.closing(conversation):
+        pieces = conversation.answer(question, num_tokens, sampling)
+        return "".join(pieces).removesuffix("\n")
 
 
 class Conversation:
     """The turns so far, which the chat template of a run renders for its model."""
 
-    def __init__(self, run_dir: Path, system: str | None, note: LogFn) -> None:
+    def __init__(
+        self,
+        run_dir: Path,
+        system: str | None,
+        note: LogFn,
+        *,
+        turns: Sequence[dict[str, str]] = (),
+        uses_adapters: bool = True,
+    ) -> None:
         with explain_missing_library("chats", "jinja2"):
             from diamond.runtime.hub.chats.end_token import find_turn_end
             from diamond.runtime.hub.chats.template import ChatTemplate
-        run = read_run(run_dir, defers=True, note=note)
-        self._decoder, self._tokenizer, self._ends, files = _open_model(run, note)
+        run, self._decoder, text_format = _open_model(run_dir, uses_adapters, note)
+        self._tokenizer, self._ends, files = text_format
         self._variables = get_variables(run.scheme.data)
         self._template, self._note = ChatTemplate(files), note
         self._system = [] if system is None else [{"role": "system", "content": system}]
-        self._turns: list[dict[str, str]] = []
+        self._turns = list(turns)
         own = {TOKENIZER: self._tokenizer.definition}
         if (end := find_turn_end(files | own, self._variables)) is not None:
             self._ends.append(end)
+
+    def close(self) -> None:
+        """Lets any sites that have answered go on with their training."""
+        self._decoder.close()
 
     def answer(self, text: str, num_tokens: int, sampling: Sampling) -> Iterator[str]:
         """Yields the pieces of the answer to a user's turn, and a final newline."""
@@ -105,7 +175,7 @@ class Conversation:
             )
             if len(turns) == 1 or len(ids) + min(num_tokens, limit // 2) <= limit:
                 break
-            del turns[:2]
+            del turns[: min(2, len(turns) - 1)]
             self._note(f"the model has {limit} positions, and forgets the oldest turn")
         if (count := min(num_tokens, limit - len(ids))) < 1:
             raise InvalidSchemeError(
@@ -128,13 +198,48 @@ class Conversation:
             self._note(f"the answer is cut off by {cause}")
 
 
-@explain_full_device()
 def _open_model(
-    run: TrainedRun, note: LogFn
-) -> tuple[Any, Any, list[int], dict[str, bytes]]:
-    """Returns a run's decoder, its tokenizer, its end tokens and its base's files."""
-    config, files, length = run.scheme.model, {}, 0
+    run_dir: Path, uses_adapters: bool, note: LogFn
+) -> tuple[TrainedRun, Decoder, _TextFormat]:
+    """Asks the sites of a served pipeline if they can answer, or else loads the run."""
     try:
+        offer = served.read_offer(run_dir)
+    except served.UnavailableError as unavailable:
+        # This comes first, since loading may begin with a download of the whole base.
+        note(f"{unavailable}; trying this machine alone")
+        try:
+            return _load_model(run_dir, uses_adapters, note)
+        except (DataError, RunError, SetupError) as error:
+            error.args = (f"{error}; {unavailable}",)
+            raise
+    if offer is None:
+        return _load_model(run_dir, uses_adapters, note)
+    scheme = read_saved_scheme(offer.meta, run_dir)
+    run = TrainedRun(run_dir, scheme, step=0, tensors={}, has_user_loss=False)
+    if not uses_adapters:
+        _check_adapters(run, note)
+    inputs = offer.inputs | run.read_preprocessing(is_required=False)
+    if _names_tokenizer(run) and "tokenizer" not in inputs:
+        raise SetupError(
+            "only site 0 has the tokenizer so far: wait until `diamondc status` shows "
+            "a copy here, or serve with the tokenizer's file beside the scheme"
+        )
+    with _naming_run(run):
+        text_format = _read_text_format(run, decode_files(offer.files), inputs)
+    decoder = served.ServedDecoder(
+        run_dir, offer.num_positions, uses_adapters=uses_adapters, note=note
+    )
+    return run, decoder, text_format
+
+
+@explain_full_device()
+def _load_model(
+    run_dir: Path, uses_adapters: bool, note: LogFn
+) -> tuple[TrainedRun, Decoder, _TextFormat]:
+    """Puts the model of a run's checkpoint on this machine's device."""
+    run = read_run(run_dir, defers=True, note=note)
+    config, files, length = run.scheme.model, {}, 0
+    with _naming_run(run):
         if folder := find_folder(config, run.directory, is_run=True):
             files = folder.read_files((PREPROCESSING_FILE, *ALLOWED_FILES))
             length = folder.length if folder.task == "language" else 0
@@ -143,30 +248,55 @@ def _open_model(
                 f"`{run.scheme.name}` is not a `transformer` trained on `text`, nor an "
                 "imported language model"
             )
-        text_parts = _read_tokenizer(run, files)
-    except (OSError, ValueError) as error:
-        raise InvalidSchemeError(f"`{run.scheme.name}`: {error}") from error
+        inputs = run.read_preprocessing(is_required=_names_tokenizer(run))
+        text_format = _read_text_format(run, files, inputs)
+    train = run.scheme.train
     # A coordinator's copy may lag by hours, and its text would pass for the latest.
-    if run.step < (num_steps := run.scheme.train.steps):
-        note(f"these are the weights of step {run.step:,} of {num_steps:,}")
-    precision = run.scheme.train.precision
+    if run.step < train.steps:
+        note(f"these are the weights of step {run.step:,} of {train.steps:,}")
+    if not uses_adapters:
+        _check_adapters(run, note)
+        run = run._replace(tensors=disable_adapters(run.tensors))
     model, params = build_model(run)
     params = place_weights(params, note=note)
     if not isinstance(config, Transformer):
-        return PlainDecoder(length, model, params, precision), *text_parts
-    if run.scheme.train.pretrained is None:  # It has never attended any further.
-        window = min(config.window or config.context, config.context)
-        config = replace(config, window=window)
-    return CachedDecoder(config, model, params, precision), *text_parts
+        return run, PlainDecoder(length, model, params, train.precision), text_format
+    config = limit_window(config, train)
+    return run, CachedDecoder(config, model, params, train.precision), text_format
 
 
-def _read_tokenizer(
-    run: TrainedRun, kept: dict[str, bytes]
-) -> "tuple[_ByteTokenizer | _SubwordTokenizer, list[int], dict[str, bytes]]":
-    """Returns the data's or else the base's tokenizer, the end tokens and the files."""
+def _check_adapters(run: TrainedRun, note: LogFn) -> None:
+    """Refuses to leave out adapters that do not exist, and says what else remains."""
+    train = run.scheme.train
+    if train.adapt is None:
+        raise SetupError(
+            f"`{run.scheme.name}` was trained without `adapt`, so it has no adapters "
+            "to leave out: omit --no-adapter"
+        )
+    if any(not group.frozen for group in train.groups):
+        note("any layers that `groups` have trained whole keep their new weights")
+
+
+@contextlib.contextmanager
+def _naming_run(run: TrainedRun) -> Iterator[None]:
+    """Reports an unusable file or tokenizer under the run's name."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise InvalidSchemeError(f"`{run.scheme.name}`: {error}") from error
+
+
+def _names_tokenizer(run: TrainedRun) -> bool:
     data = run.scheme.data
-    has_tokenizer = isinstance(data, Text) and data.tokenizer is not None
-    inputs = run.read_preprocessing(is_required=has_tokenizer)
+    return isinstance(data, Text) and data.tokenizer is not None
+
+
+def _read_text_format(
+    run: TrainedRun, kept: dict[str, bytes], inputs: dict[str, Any]
+) -> _TextFormat:
+    """Takes the data's tokenizer from the run's `inputs`, or else the base's."""
+    data = run.scheme.data
+    has_tokenizer = _names_tokenizer(run)
     files = kept | decode_files(inputs.get("pretrained", {}))
     end_tokens = find_end_tokens(files)
     if isinstance(data, Text) and not (has_tokenizer or kept):
@@ -175,7 +305,7 @@ def _read_tokenizer(
                 "it was trained on files of tokens without a `tokenizer`: `export` "
                 "its weights, or train with the tokenizer that made the files"
             )
-        return _ByteTokenizer(), end_tokens, files
+        return _TextFormat(_ByteTokenizer(), end_tokens, files)
     if not has_tokenizer and TOKENIZER not in files:
         raise ValueError(
             "it is not a `transformer` trained on `text`, and did not start from a "
@@ -187,7 +317,7 @@ def _read_tokenizer(
         tokenizer = _SubwordTokenizer(definition, separator)
     if tokenizer.separator_id is not None:
         end_tokens.append(tokenizer.separator_id)
-    return tokenizer, end_tokens, files
+    return _TextFormat(tokenizer, end_tokens, files)
 
 
 class _ByteTokenizer:

@@ -241,6 +241,8 @@ def build_model(
     run: TrainedRun,
     input_shape: tuple[int, ...] = (),
     user_model: UserModel | None = None,
+    *,
+    merges: bool = True,
 ) -> tuple[FunctionalModule, Params]:
     """Rebuilds the model of a run.
 
@@ -250,6 +252,7 @@ def build_model(
         run: Result of `read_run`.
         input_shape: Shape of one example, for built-in models other than `transformer`.
         user_model: The NNX module or its factory, if the model was user-defined.
+        merges: If false, the adapters always stay apart, and no tensor is read.
 
     Returns:
         The model as pure functions, and its weights as a nested dict like
@@ -292,7 +295,7 @@ def build_model(
         model = convert_for_inference(
             scheme, model, inputs, has_user_loss=run.has_user_loss, is_old=is_old
         )
-    if run.narrow:
+    if run.narrow or not merges:
         return _functionalize_narrow(model, run), unflatten_mapping(tensors, sep=".")
     merged = convert_weights(tensors, scheme.train)
     return functionalize(model), unflatten_mapping(merged, sep=".")

@@ -60,6 +60,10 @@ FROM_SITE = (
     '{"kind": "reach", "address": "a.example:70"}',
     '{"kind": "routes", "rates": {"0": 8.0, "2": null}}',
     '{"kind": "done", "loss": null, "posted": {"1": 8}}',
+    '{"kind": "offer decoding"}',
+    '{"kind": "decoded"}',
+    '{"kind": "decoded", "token": 7}',
+    '{"kind": "decoded", "failure": "memory"}',
     '{"kind": "leave"}',
     '{"kind": "end"}',
     '{"kind": "has model", "inputs": 400}',
@@ -104,6 +108,11 @@ TO_SITE = (
     '{"kind": "model"}',
     '{"kind": "decline"}',
     '{"kind": "bye"}',
+    '{"kind": "pause", "step": 2}',
+    '{"kind": "decode", "start": 1, "tokens": [7], "length": 2, '
+    '"sampling": [0.5, -1, 1.0], "vocab_size": 9, "uses_adapters": true}',
+    '{"kind": "resume"}',
+    '{"kind": "stay"}',
     '{"kind": "recall"}',
     f'{{"kind": "train", {_INSTRUCTION}, "history": "a", "loss": 0.5, '
     '"loss_step": 1, "evaluation": {"loss": 0.25}, "evaluated_step": 0}',

@@ -5,6 +5,7 @@ other stages, whereas its training does not.
 """
 
 from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.step.state import State
 from diamond.runtime.actors.rounds.duties import Duties
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.stages.job import StageJob
@@ -23,6 +24,9 @@ class StageDuties(Duties):
         self.job = job
         self.program = program
         self.mailbox = mailbox
+
+    def pause_if_asked(self, state: State) -> None:
+        """Does any other work that reads the state between two steps."""
 
     def read_batch(self, instruction: Instruction) -> Batch:
         """Returns the replica's shard of the first batch that an instruction names."""

@@ -162,6 +162,7 @@ class StageStepper:
             return
         for step in range(int(self.state.step), instruction.step):
             self._sit_out(step)
+        self.duties.pause_if_asked(self.state)
         with profiler.record_step(self.state):
             report = self._take_step(self.duties.read_batch(instruction))
         self._mailbox.inbox.link.send(report)

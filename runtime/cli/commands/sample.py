@@ -4,6 +4,7 @@ This module only defines the command line. `runtime.inference.sample` restores t
 from the run directory and yields the text incrementally, so that it can be streamed.
 """
 
+import contextlib
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.failures import Failure
 from diamond.runtime.storage.program_cache import open_cache
 
 
@@ -22,6 +24,7 @@ from diamond.runtime.storage.program_cache import open_cache
         'diamondc sample runs/text --prompt "def "',
         "diamondc sample runs/text --tokens 500 --temperature 0.7 --seed 1",
         "diamondc sample runs/tune --chat --top-p 0.9",
+        "diamondc sample runs/tune --chat --no-adapter",
     )
 )
 @click.argument("run", type=options.RunToRead(file_okay=False))
@@ -60,24 +63,37 @@ from diamond.runtime.storage.program_cache import open_cache
 )
 @click.option("--chat", is_flag=True, help="Answer each line of stdin, or --prompt.")
 @click.option("--system", help="The system prompt of --chat.")
+@click.option(
+    "--no-adapter",
+    is_flag=True,
+    help="Leave LoRA's adapters out, to compare with the model before fine-tuning.",
+)
 @plugins
 def sample(
-    run: Path, prompt: str | None, num_tokens: int, chat: bool, **settings: Any
+    run: Path,
+    prompt: str | None,
+    num_tokens: int,
+    chat: bool,
+    no_adapter: bool,
+    **settings: Any,
 ) -> None:
     """Generate text with a trained language model, or talk to it.
 
     The run must have been trained on `data text`, or have started from a pretrained
     model with a tokenizer. The prompt and its continuation are streamed to stdout. With
     --chat, only the answers are. Generation stops at the model's end token, or at the
-    `separator` that divided the documents of the training text. As in `export`, RUN
-    may also name one checkpoint. The model must fit one device, where frozen weights
-    stay as small as in training.
+    `separator` that divided the documents of the training text.
+
+    If this machine serves RUN to the stages of a pipeline, those compute the text, and
+    can read it. They pause between two steps, and `serve --stay` keeps them after the
+    last. Otherwise, or if RUN names one checkpoint, the model must fit one device,
+    where frozen weights stay as small as in training.
 
     With --chat, the built-in `transformer` caches the attention keys and values of
     earlier turns. An imported model is slower. It takes sequences of one fixed length,
     which `diamondc import --length` has set, and computes a whole one for each new
-    token. If the conversation outgrows that length, or the fixed number of positions
-    that a GPT-2 model has, the oldest turns are dropped.
+    token. If the conversation outgrows the model's positions, the oldest turns are
+    dropped.
     """
     if (system := settings.pop("system")) is not None and not chat:
         raise click.UsageError("--system needs --chat")
@@ -87,15 +103,32 @@ def sample(
 
     open_cache()
     if chat:
-        conversation = Conversation(run, system, print_note)
-        for turn in _read_turns() if prompt is None else [prompt]:
-            for chunk in conversation.answer(turn, num_tokens, Sampling(**settings)):
-                click.echo(chunk, nl=False)
+        conversation = Conversation(
+            run, system, print_note, uses_adapters=not no_adapter
+        )
+        sampling = Sampling(**settings)
+        with contextlib.closing(conversation):
+            for turn in _read_turns() if prompt is None else [prompt]:
+                _print_stream(conversation.answer(turn, num_tokens, sampling))
         return
     prompt = "\n" if prompt is None else prompt
-    for chunk in sample_text(run, prompt, num_tokens, print_note, **settings):
-        click.echo(chunk, nl=False)
+    chunks = sample_text(
+        run, prompt, num_tokens, print_note, uses_adapters=not no_adapter, **settings
+    )
+    _print_stream(chunks)
     click.echo()
+
+
+def _print_stream(chunks: Iterator[str]) -> None:
+    """Prints text as it comes, and ends its line before any error is shown."""
+    has_begun = False
+    try:
+        for chunk in chunks:
+            click.echo(chunk, nl=False)
+            has_begun = True
+    except Failure:
+        click.echo(nl=has_begun)
+        raise
 
 
 def _read_turns() -> Iterator[str]:

@@ -57,6 +57,7 @@ class Handover:
         should_stop: Says whether the user has asked to stop.
         patience: Seconds without progress, after which a site that owes an answer is
             dropped.
+        stays: Whether to serve on until the user stops, so that stages generate text.
 
     Attributes:
         step: The step of the final model.
@@ -68,7 +69,10 @@ class Handover:
         gateway: SiteGateway,
         should_stop: Callable[[], bool],
         patience: float,
+        *,
+        stays: bool = False,
     ) -> None:
+        self._stays = stays
         self._spec = spec
         self._are_replicas = not isinstance(spec, PipelineSpec)
         # Under a quorum, one team has the whole model, and no other is waited for.
@@ -120,7 +124,7 @@ class Handover:
                     collect()
                     record.has_model = True
                     gateway.save_record()
-            while self._list_missing() or (read and gateway.connections):
+            while self._stays or self._list_missing() or (read and gateway.connections):
                 while self._waiting:
                     _, (connection, offer) = self._waiting.popitem()
                     if isinstance(offer, protocol.HasModel):
@@ -237,10 +241,12 @@ class Handover:
                 self._last_seen = now
             # No other site can stand in for a stage that takes long to compile.
             is_watched = self._are_replicas or connection.saved is not None
-            if is_watched and connection.number not in self._waiting:
+            is_staying = self._stays and connection.is_dismissed
+            if is_watched and not is_staying and connection.number not in self._waiting:
                 asked_at = self._asked_at.setdefault(connection.number, now)
                 gateway.drop_if_hung(connection, asked_at, self.patience)
-        if self._should_stop() or now > self._last_seen + AWAY_SECONDS:
+        is_deserted = now > self._last_seen + AWAY_SECONDS and not self._stays
+        if self._should_stop() or is_deserted:
             raise _StoppedError
         for connection in gateway.list_ready():
             if connection.number not in self._told:

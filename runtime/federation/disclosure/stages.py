@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.data.compact import pack_batch
+from diamond.runtime.federation.generation.stages import generates_text
 from diamond.runtime.federation.spec.inputs import name_inputs
 from diamond.runtime.federation.spec.own_code import list_code_disclosures
 from diamond.runtime.federation.spec.run_spec import count_bytes
@@ -61,9 +62,14 @@ DIRECT = (
     "sites' tokens, norms and shared parameters that this site passes on, and to the "
     "coordinator the rates of these links (--relay-only declines all this)"
 )
+ANSWERS = (
+    "whenever the coordinator's user prompts the model, between steps or after the "
+    "end, and beyond that total: this stage's activations for that text, or from a "
+    "last stage the tokens of the answer (--no-answer declines this)"
+)
 # A run can do without what these lines name, so a site whose stored consent lacks one
 # sends none of it. A line is recognized by how it begins, which must therefore stay.
-OPTIONAL = (COPIES, PACE, DIRECT)
+OPTIONAL = (COPIES, PACE, DIRECT, ANSWERS)
 
 
 def list_stage_disclosures(spec: PipelineSpec, site: int) -> list[str]:
@@ -134,9 +140,10 @@ def count_copy_bytes(spec: PipelineSpec, site: int) -> int:
 
 
 def list_optional(spec: PipelineSpec, site: int) -> list[str]:
-    """Returns the lines of `OPTIONAL`, with the size of a site's copies."""
+    """Returns the lines of `OPTIONAL` that apply, with the size of a site's copies."""
     size = count_copy_bytes(spec, site)
-    return [f"{x}: {format_bytes(size)} each" if x == COPIES else x for x in OPTIONAL]
+    lines = (x for x in OPTIONAL if x != ANSWERS or generates_text(spec.session))
+    return [f"{x}: {format_bytes(size)} each" if x == COPIES else x for x in lines]
 
 
 def _count_messages(

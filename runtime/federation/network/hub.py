@@ -156,7 +156,7 @@ class Hub:
         self._note = note
         # A `SimpleQueue` is avoided, because its `get` can block for ever if a signal
         # handler runs just as its timeout expires.
-        self._inbox: queue.Queue[Event] = queue.Queue()
+        self._inbox: queue.Queue[Event | None] = queue.Queue()
         self._lock = threading.Lock()
         # A connection stays here until `receive` has returned its loss.
         self._connections: dict[int, _Connection] = {}
@@ -241,6 +241,8 @@ class Hub:
                 event = self._inbox.get(timeout=seconds)
             except queue.Empty:
                 return None
+            if event is None:
+                return None
             with self._lock:
                 if isinstance(event.content, str):
                     del self._connections[event.connection]
@@ -249,6 +251,10 @@ class Hub:
             connection.stream.mark_read()
             if not connection.is_muted:
                 return event
+
+    def wake(self) -> None:
+        """Has `receive` return None before its timeout. Any thread may call this."""
+        self._inbox.put(None)
 
     def list_sites(self) -> set[int]:
         """Returns the sites that have a key, and have not been revoked."""

@@ -16,7 +16,12 @@ from diamond.compiler.step.task import SQUARED_NORM
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.disclosure import statement
-from diamond.runtime.federation.disclosure.stages import COPIES, DIRECT, OPTIONAL
+from diamond.runtime.federation.disclosure.stages import (
+    ANSWERS,
+    COPIES,
+    DIRECT,
+    OPTIONAL,
+)
 from diamond.runtime.federation.disclosure.statement import (
     describe_model,
     describe_run,
@@ -42,6 +47,7 @@ class ConsentDialog:
         who: The person or account that agrees, for the log.
         port: The port that the user wants to open to the site's neighbors, if any.
         is_relayed: Whether the user declines all direct routes.
+        answers: Whether the user has asked for answering prompts, or has declined it.
 
     Attributes:
         text: The text of the offered scheme.
@@ -59,7 +65,9 @@ class ConsentDialog:
         who: str,
         port: Port | None = None,
         is_relayed: bool = False,
+        answers: bool | None = None,
     ) -> None:
+        self._answers = answers
         self._port = port
         self._is_relayed = is_relayed
         self._site = identity.site
@@ -140,6 +148,8 @@ class ConsentDialog:
         text += describe_model(self.listing, "which this site has")
         if self._is_relayed:
             text = text.replace(f"\n  {DIRECT}", "")
+        if self._answers is False:
+            text = text.replace(f"\n  {ANSWERS}", "")
         if port := self._port:
             text += f"\n\nthis site listens on {port.listen}, and the coordinator "
             text += f"tells its neighbors to dial {port.address}"
@@ -153,8 +163,12 @@ class ConsentDialog:
         # since the run should not stop and ask for what training does not need.
         full_text = text
         for line in filter(None, (*OPTIONAL, norms.get(SQUARED_NORM))):
-            is_optional = not (port and line == DIRECT)
-            if earlier and is_optional and f"\n  {line}" not in earlier.get("text", ""):
+            is_wanted = (port and line == DIRECT) or (self._answers and line == ANSWERS)
+            if (
+                earlier
+                and not is_wanted
+                and f"\n  {line}" not in earlier.get("text", "")
+            ):
                 text = re.sub(f"\n  {re.escape(line)}.*", "", text)
         is_lower = consent.covers_lower_rate(text, names, earlier)
         # A stage whose user has to agree to another scheme anyway is offered all lines.

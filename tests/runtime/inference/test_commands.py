@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -277,9 +278,9 @@ def test_a_prompt_begins_as_the_documents_of_its_run(tmp_path, monkeypatch, is_o
     )
     tokenizer, prompts = _SubwordTokenizer(coder.to_str(), None), []
     (tmp_path / "inputs.json").write_text('{"format": 4}' if is_old else "{}")
+    run = SimpleNamespace(directory=tmp_path)
     for name, function in {
-        "read_run": lambda *_, **__: SimpleNamespace(directory=tmp_path),
-        "_open_model": lambda *_: (None, tokenizer, [], {}),
+        "_open_model": lambda *_: (run, Mock(), (tokenizer, [], {})),
         "sample_tokens": lambda _, ids, *__: prompts.append(ids) or [],
     }.items():
         monkeypatch.setattr(f"diamond.runtime.inference.sample.{name}", function)

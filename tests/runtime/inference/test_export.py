@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -192,7 +193,7 @@ def test_the_base_is_spared_under_any_name(tune, base, tmp_path) -> None:
 
 def test_a_sample_ends_at_any_end_token(tune, base, monkeypatch) -> None:
     monkeypatch.setattr(sample, "build_model", lambda _: (None, None))
-    monkeypatch.setattr(sample, "CachedDecoder", lambda *_: None)
+    monkeypatch.setattr(sample, "CachedDecoder", lambda *_: Mock())
     monkeypatch.setattr(sample, "sample_tokens", lambda *_, **__: iter([3, 4, 6, 5, 2]))
     assert diamond.sample(tune(), "bot") == "bot red blue"
     assert diamond.sample(tune(make_tokenizer()), "bot") == "bot red blue"

@@ -78,7 +78,7 @@ def test_the_cache_grows_and_follows_a_rewritten_past(settings, monkeypatch) -> 
     ids, compilations = [1, 7, 3, 4, 9, 2, 2, 5, 8, 6, 1, 3], []
     for each in (ids[:4], ids[:9], ids, ids[:2] + ids[5:], ids[:2], ids[::-1]):
         np.testing.assert_allclose(cached(each), plain(each), rtol=1e-3, atol=1e-3)
-        compilations.append(cached._run._cache_size())
+        compilations.append(cached._layers.run_part._cache_size())
     assert compilations[1] == compilations[-1]
 
 

@@ -7,5 +7,6 @@
    given them direct routes. It also drives the collector of `copies/`.
 4. `final_model.py` collects all stages of the result.
 
-`group_watch.py` follows the sites for `diamondc status`.
+`group_watch.py` follows the sites for `diamondc status`, and `sampling.py` opens them
+to `diamondc sample`.
 """

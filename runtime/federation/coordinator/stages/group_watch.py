@@ -14,6 +14,7 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds.protocol import Rollback, StageMessage, Train
+from diamond.runtime.federation.generation.protocol import OfferDecoding
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.expectations import Expected, accept_any
 from diamond.runtime.federation.messages.protocol import FAILURES, StepTimes
@@ -52,7 +53,7 @@ _EXPECT_ROUTES = Expected(protocol.Routes.kind, {"rates": _are_rates})
 # as progress for `--patience`, so a site may report its times only once for each step.
 _ALLOWED_AFTER = {
     protocol.SiteDone.kind: [EXPECT_STEP_TIMES],
-    protocol.Hello.kind: [_EXPECT_ADDRESS],
+    protocol.Hello.kind: [_EXPECT_ADDRESS, Expected(OfferDecoding.kind)],
     protocol.Routes.kind: [_EXPECT_ROUTES],
 }
 

@@ -10,6 +10,7 @@ is the reader of all replicas, unless each has data of its own at its first site
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import Array, Message
@@ -23,6 +24,9 @@ from diamond.runtime.data import Batch
 from diamond.runtime.data.compact import pack_batch, unpack_batch
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.federation.generation.protocol import Decode, Pause, Resume
+from diamond.runtime.federation.generation.responder import Responder
+from diamond.runtime.federation.messages.protocol import refuse
 from diamond.runtime.federation.stages.message_schedule import (
     BATCH,
     EXAMPLES,
@@ -37,6 +41,10 @@ from diamond.runtime.federation.state.site_store import SiteStore
 BYTES_AHEAD = 2**20
 
 
+def _refuse_text(message: Message) -> None:
+    refuse("the answer to a prompt")
+
+
 class SiteStageDuties(StageDuties):
     """Reads and saves for one site.
 
@@ -46,6 +54,7 @@ class SiteStageDuties(StageDuties):
         get_history: Returns the coordinator's name for the latest start of training.
         progress: Shows the steps, and receives notes for the user.
         mailbox: The site's messages, from this start of training to any rollback.
+        responder: Answers the coordinator's prompts, if the site has agreed to that.
     """
 
     def __init__(
@@ -55,6 +64,7 @@ class SiteStageDuties(StageDuties):
         get_history: Callable[[], str],
         progress: Progress,
         mailbox: Mailbox,
+        responder: Responder | None = None,
     ) -> None:
         program = spec.get_program(spec.grid.locate(mailbox.host).stage)
         super().__init__(spec.job, program, mailbox)
@@ -76,6 +86,18 @@ class SiteStageDuties(StageDuties):
         self._unsent: list[int] = []  # the ids of the shards that a reader must send
         self._ahead = deque[Batch]()  # its own shards of the batches that it has sent
         self._held_out: Batch | None = None
+        self._responder = responder
+        inbox = mailbox.inbox
+        handle = partial(responder.handle, inbox.link) if responder else _refuse_text
+        inbox.handlers |= dict.fromkeys((Pause.kind, Decode.kind, Resume.kind), handle)
+
+    def pause_if_asked(self, state: State) -> None:
+        """Generates text with the other stages, if the coordinator has asked for it."""
+        if self._responder:
+            inbox = self.mailbox.inbox
+            self._responder.pause_if_asked(
+                int(state.step), state, inbox.link, inbox.wait
+            )
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the site's own checkpoint, or the initial state for step 0."""

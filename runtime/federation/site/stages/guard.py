@@ -9,6 +9,7 @@ from diamond.runtime.actors.job import NonFiniteLossError
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.stages.step import ACTIVATIONS
+from diamond.runtime.federation.generation.protocol import DecodingRequest
 from diamond.runtime.federation.messages.expectations import MAX_NUMBER
 from diamond.runtime.federation.messages.protocol import refuse, require
 from diamond.runtime.federation.site.guard import GuardedLink
@@ -54,7 +55,12 @@ class StageGuard(GuardedLink[PipelineSpec]):
                     self._end = given.step
                 else:
                     self._check_step(given)
-                self._awaited = rounds.Instruct, rounds.StageMessage, rounds.Results
+                self._awaited = (
+                    rounds.Instruct,
+                    rounds.StageMessage,
+                    rounds.Results,
+                    DecodingRequest,  # `generation/responder.py` checks these.
+                )
                 self._allowance.grant(message)
             case rounds.Regroup(given):
                 self._check_group(given)

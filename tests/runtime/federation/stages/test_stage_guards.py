@@ -212,6 +212,7 @@ def test_a_rounds_batches_are_sent_ahead_and_a_skipped_one_is_dropped(
                 StageMessage(0, (1,), topic, arrays)
             ),
             take=lambda sender, topic: queue.popleft(),
+            inbox=SimpleNamespace(handlers={}),
         )
         progress = SimpleNamespace(advance=lambda step: None)
         return SiteStageDuties(study, None, str, progress, mailbox)
