@@ -203,6 +203,7 @@ class CachedLayers:
         precision: The scheme's `precision`.
 
     Attributes:
+        shapes: Those of the layers that `run_part` takes, with a single block.
         run_part: `_trace`, compiled.
     """
 
@@ -217,7 +218,7 @@ class CachedLayers:
     ) -> None:
         self._config = config
         self._model = model
-        self._shapes = _select_layers(shapes, 0)
+        self.shapes = _select_layers(shapes, 0)
         self._blocks = blocks
         self._dtype = jnp.promote_types(shapes["embed"].dtype, "float32")
         trace = use_fp32_products(jax.default_backend(), precision)(self._trace)
@@ -310,8 +311,8 @@ class CachedLayers:
         """
         layers = jax.tree.map(
             lambda array, like: array.reshape(like.shape),
-            join_trees(make_zeros(self._shapes), layers),
-            self._shapes,
+            join_trees(make_zeros(self.shapes), layers),
+            self.shapes,
         )
         names = map(str, range(self._config.layers))
         module = self._model.merge(
