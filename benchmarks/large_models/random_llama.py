@@ -56,8 +56,8 @@ def list_shapes(size: str) -> Shapes:
     return shapes if is_tied else shapes | {"lm_head.weight": (vocabulary, width)}
 
 
-def write_llama(folder: Path, size: str) -> None:
-    """Writes the model and a tokenizer of the words `w0`, `w1` and so on."""
+def write_settings(folder: Path, size: str) -> None:
+    """Writes the config and a tokenizer of the words `w0`, `w1` and so on."""
     folder.mkdir(parents=True, exist_ok=True)
     config = dict(zip(_KEYS, SIZES[size], strict=True))
     family = {"model_type": "llama", "rope_theta": 500000.0, "rms_norm_eps": 1e-5}
@@ -67,6 +67,10 @@ def write_llama(folder: Path, size: str) -> None:
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.save(str(folder / "tokenizer.json"))
 
+
+def write_llama(folder: Path, size: str) -> None:
+    """Writes the whole model, with its config and its tokenizer."""
+    write_settings(folder, size)
     shapes = list_shapes(size)
     total = sum(map(math.prod, shapes.values()))
     files: dict[str, Shapes] = {}
