@@ -106,9 +106,6 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
 
     An array that `rows` maps to `(r, n)` has one row, which is row r of the n stored
     ones. Other processes may write the other rows at the same time.
-
-    An array may also be `Deferred`, as in `runtime/weights/`, and is then read in
-    parts.
     """
     from orbax.checkpoint._src.serialization import tensorstore_utils
 
@@ -121,9 +118,8 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
             # An accelerator's array keeps its copy on the host, so a view is read.
             array = np.asarray(view_one_replica(array, array.shape))
         own = array.shape
-        part, regions = _divide(array)
         # A chunk is a file, so no chunk may span the rows of two processes.
-        chunk = chunks.choose_chunk_shape(part, part, array.dtype, PIECE_BYTES)
+        chunk = chunks.choose_chunk_shape(own, own, array.dtype, PIECE_BYTES)
         file = {"driver": "file", "path": str(path / manifest.ARRAYS_DIR / name)}
         store = tensorstore.open(
             {
@@ -139,26 +135,10 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
             context=context,
         ).result()
         target = store if row is None else store[row[0] : row[0] + 1]
-        for region in regions:
-            target[region].write(array[region]).result()
+        target.write(array).result()
 
     with ThreadPoolExecutor(_ARRAYS_AT_ONCE) as pool:
         list(pool.map(write, arrays))  # Consuming the results raises any error.
-
-
-def _divide(array: Any) -> tuple[chunks.Shape, list[tuple[slice, ...]]]:
-    """Returns the shape and the places of the parts in which an array is written."""
-    shape = array.shape
-    # A packed kernel is small, and can be computed only as a whole.
-    if isinstance(array, np.ndarray | np.generic) or array.dtype == np.uint8:
-        return shape, [()]
-    # The largest arrays are the embedding and the head. Their longest dim has the
-    # tokens, so a part is one stretch of the file that it is read from.
-    dim = shape.index(size := max(shape))
-    side = min(max(size * PIECE_BYTES // array.nbytes, 1), size)
-    cuts = (slice(start, min(start + side, size)) for start in range(0, size, side))
-    regions = [(*[slice(None)] * dim, cut) for cut in cuts]
-    return (*shape[:dim], side, *shape[dim + 1 :]), regions
 
 
 @contextlib.contextmanager

@@ -19,18 +19,13 @@ import numpy as np
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.checkpoints.frozen import to_stored_name
-from diamond.runtime.checkpoints.identity import PACKINGS
 from diamond.runtime.checkpoints.parts import StreamedStore
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.spec import NamedLayouts, PipelineSpec
 from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
 from diamond.runtime.hub.pretrained.pins import read_pin
-from diamond.runtime.hub.pretrained.shards import Shards
-from diamond.runtime.storage.run_layout import PIN_FILE
-from diamond.runtime.weights.lazy import Deferred, show_progress
+from diamond.runtime.storage.run_layout import PIN_FILE, RunDirectory
 
 PART_BYTES = 64 * 2**20  # About this much of the frozen parameters is made at once.
 
@@ -49,7 +44,7 @@ class ModelWriter:
 
     def __init__(self, spec: PipelineSpec, folder: Path) -> None:
         self._spec = spec
-        self._run = spec.job.store.run
+        self._run = RunDirectory(folder.parent)
         scheme = spec.session.scheme
         in_base = spec.shards.by_parameter
         self._base: NamedLayouts = {}
@@ -71,9 +66,6 @@ class ModelWriter:
         layouts: NamedLayouts,
         arrays: Iterable[tuple[str, Any]],
         meta: dict[str, Any],
-        *,
-        is_final: bool = False,
-        note: LogFn = no_log,
     ) -> None:
         """Saves a checkpoint, and writes each array before it asks for the next.
 
@@ -82,16 +74,10 @@ class ModelWriter:
             layouts: The types and shapes of `arrays`.
             arrays: Yields all but the step and the frozen parameters, in any order.
             meta: The checkpoint's metadata.
-            is_final: Whether to include the base, if this machine has its files and
-                the space. The run can then be read anywhere without them.
-            note: Is told the progress of that.
         """
         layouts = {**layouts, **self._made, "step": ("int32", ())}
         arrays = chain(arrays, [("step", np.asarray(step, np.int32))])
-        if self._base and is_final and self._can_include_base(layouts):
-            layouts |= self._base
-            arrays = chain(arrays, self._iter_base(note))
-        elif self._base:
+        if self._base:
             meta = meta | {OMITTED: self._describe_base()._asdict()}
         # These arrays take no memory, and only tell the store the shapes.
         shapes = {
@@ -106,12 +92,6 @@ class ModelWriter:
         disk = shutil.disk_usage(self._run.path)
         return disk.free if disk.total else math.inf
 
-    def _can_include_base(self, layouts: NamedLayouts) -> bool:
-        session = self._spec.session
-        needed = count_bytes([*layouts.values(), *self._base.values()])
-        fits = needed < self.count_free_bytes()
-        return fits and not Shards(session.scheme, session.root).list_absent()
-
     def _describe_base(self) -> Omitted:
         session = self._spec.session
         dtypes = {_to_dotted(name): dtype for name, (dtype, _) in self._base.items()}
@@ -124,20 +104,6 @@ class ModelWriter:
         vocabulary = sum(x.shape[0] for x in session.plan.tensors if x.path == "embed")
         digests = {name: pin[name] for name in dtypes}
         return Omitted(str(session.root.resolve()), vocabulary, digests, dtypes)
-
-    def _iter_base(self, note: LogFn) -> Iterator[tuple[str, Any]]:
-        """Yields the base's parameters, which are read only as they are written."""
-        # The allocator would otherwise keep hundreds of megabytes of written chunks.
-        return_large_blocks(2**20)
-        job = self._spec.job
-        packings = job.store.meta.get(PACKINGS, {})
-        base = self._describe_base().open(job.session.scheme, self._run.path, packings)
-        # A frozen parameter is also its own running average.
-        arrays = {
-            name: _add_replica_dims(base[_to_dotted(name)], shape)
-            for name, (_, shape) in self._base.items()
-        }
-        yield from show_progress(arrays, "adding the pretrained weights", note).items()
 
     def _iter_made(self) -> Iterator[tuple[str, Any]]:
         """Yields the frozen parameters that are not the base's, by their paths."""
@@ -159,12 +125,6 @@ class ModelWriter:
                 made = program.executables.initializer.init_selected(group, key)
                 for path, (_, shape) in group.items():
                     yield path, np.asarray(made.pop(path)).reshape(shape)
-
-
-def _add_replica_dims(tensor: Deferred, shape: tuple[int, ...]) -> Deferred:
-    """Returns a tensor in a `shape` that may have further leading dims of size 1."""
-    new = (np.newaxis,) * (len(shape) - len(tensor.shape))
-    return Deferred(shape, tensor.dtype, lambda index: tensor[index[len(new) :]][new])
 
 
 def _to_dotted(name: str) -> str:

@@ -183,14 +183,7 @@ class _Collection:
         meta = copy_store.meta | {MODEL_HISTORY: self._checkpoint.history}
         copy_store.checkpoints.best_step = self._step
         try:
-            copy_store.writer.save(
-                self._step,
-                layouts,
-                iter_arrays(),
-                meta,
-                is_final=True,
-                note=self._gateway.note,
-            )
+            copy_store.writer.save(self._step, layouts, iter_arrays(), meta)
         except packing.DamagedTransferError as error:
             [upload] = (x for x in uploads if x.has_failed)
             upload.source.file.truncate(0)

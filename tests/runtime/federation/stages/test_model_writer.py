@@ -8,7 +8,7 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.checkpoints import leaves, orbax_writer
+from diamond.runtime.checkpoints import leaves
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_model.digests import offer_base
@@ -58,9 +58,9 @@ def open_writer(root, scheme):
     layouts = study.list_model(0).trained | study.list_model(1).trained
     writer = ModelWriter(study, study.job.store.run.checkpoints)
 
-    def save(step, **options):
+    def save(step):
         trained = ((name, arrays[name]) for name in layouts)
-        writer.save(step, layouts, trained, study.job.store.meta, **options)
+        writer.save(step, layouts, trained, study.job.store.meta)
 
     params = (name for name in arrays if name.startswith("params/"))
     return save, {
@@ -90,20 +90,17 @@ def assert_has_weights(run_dir, expected):
     ],
     ids=["plain", "packed", "padded"],
 )
-def test_only_the_final_model_includes_the_base(settings, tmp_path, monkeypatch):
-    # The larger arrays are then written in parts, of which the last is shorter.
-    monkeypatch.setattr(orbax_writer, "PIECE_BYTES", 200)
+def test_the_model_takes_its_base_from_the_pretrained_files(settings, tmp_path):
     save, weights = open_writer(
         tmp_path / "old", write_scheme(tmp_path / "old", *settings)
     )
     save(1)
-    save(2, is_final=True)
     root = (tmp_path / "old").rename(tmp_path / "new")
     copy = root / "run/checkpoints/step-00000001"
     assert_has_weights(copy, weights)
-    for source, name in ((copy, "omitted"), (root / "run", "whole")):
-        diamond.export(source, tmp_path / name)
-    np.testing.assert_equal(*(read_tensors(tmp_path / x) for x in ("omitted", "whole")))
+    diamond.export(copy, tmp_path / "whole")
+    assert read_tensors(tmp_path / "whole").keys() == read_tensors(root / "base").keys()
+    diamond.export(copy, tmp_path / "a", adapter=True)
 
     damage_tensor(root / "base", "lm_head.weight", "1.safetensors")
     with pytest.raises(SetupError, match=r"`head.kernel` in .*1.safetensors differs"):
@@ -115,9 +112,7 @@ def test_only_the_final_model_includes_the_base(settings, tmp_path, monkeypatch)
     with pytest.raises(DataError, match=r"only what was trained: put .*/base"):
         read_run(copy)
 
-    assert_has_weights(root / "run", weights)
-    for source, name in ((copy, "a"), (root / "run", "b")):
-        diamond.export(source, tmp_path / name, adapter=True)
+    diamond.export(copy, tmp_path / "b", adapter=True)
     first, second = tmp_path.glob("*/adapter_model.safetensors")
     assert first.read_bytes() == second.read_bytes()
 
