@@ -24,6 +24,10 @@ from diamond.dsl.vocabulary.scheme import Scheme
 HEAD_BYTES = 2**23  # enough for the header or the index of any supported model
 LFS_POINTER = b"version https://git-lfs"
 OTHER_WEIGHTS = ("pytorch_model*.bin", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx")
+_ONLY_ADAPTERS = (
+    "has only adapters: name the model that they were trained for, and give this "
+    "folder to `lora` as `start`"
+)
 _JSON_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
@@ -110,8 +114,10 @@ def advise_pretrained(name: str, root: Path) -> str | None:
     return advice
 
 
-def find_gguf(path: Path) -> str | None:
-    """Says why a path is of no use, if it has a model only in llama.cpp's format."""
+def find_other_format(path: Path) -> str | None:
+    """Says why a path is no pretrained model, if it has only GGUF or only adapters."""
+    if _has_only_adapters(path):
+        return _ONLY_ADAPTERS
     has_gguf = path.suffix == ".gguf" or any(path.glob("*.gguf"))
     if not has_gguf or any(path.glob("*.safetensors*")):
         return None
@@ -119,6 +125,11 @@ def find_gguf(path: Path) -> str | None:
         "is in GGUF, which is not read: use the original model, which has "
         ".safetensors files and a tokenizer"
     )
+
+
+def _has_only_adapters(path: Path) -> bool:
+    has_weights = any((path / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+    return (path / "adapter_config.json").exists() and not has_weights
 
 
 def find_missing_weights(path: Path) -> str | None:
@@ -130,6 +141,8 @@ def find_missing_weights(path: Path) -> str | None:
     """
     if not path.exists():
         return "does not exist"
+    if _has_only_adapters(path):
+        return _ONLY_ADAPTERS
     files = _list_weight_files(path) if path.is_dir() else [path]
     if missing := [file.name for file in files if not file.is_file()]:
         others = (file for pattern in OTHER_WEIGHTS for file in path.glob(pattern))

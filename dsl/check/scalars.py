@@ -7,6 +7,7 @@ of the value.
 """
 
 import dataclasses
+import math
 
 from diamond.dsl.check.context import Context, Invalid, Target
 from diamond.dsl.check.messages import report_early_use, report_type_mismatch
@@ -71,9 +72,10 @@ def _read_number(
     value = units.to_base_unit(node.value, node.unit)
     # Integer fields accept integral floats, such as `1e4`.
     if float not in field.scalar_types and isinstance(value, float):
-        if not value.is_integer():
+        if value.is_integer():
+            value = int(value)
+        elif quantity != "epochs" or not 0 < value < math.inf:
             return _report_wrong_type(node, field, target, ctx)
-        value = int(value)
     # Epochs and tokens cannot be converted to steps until the data is open.
     if quantity in ("epochs", "tokens"):
         value = Epochs(value) if quantity == "epochs" else Tokens(value)

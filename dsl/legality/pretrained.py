@@ -12,8 +12,9 @@ from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.hub.imported import Imported, get_folder, get_source
-from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.models import Lora
+from diamond.dsl.vocabulary.parallelism import Ensemble, Features, Sequence, Tensor
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 
 _SNAPSHOT = re.compile(r"models--([\w.-]+?)--([\w.-]+)/snapshots/([0-9a-f]{40})")
@@ -72,6 +73,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
     setting_path = ("train", "adapt")
     if scheme.train.adapt is None:
         return
+    yield from _check_lora(scheme, scheme.train.adapt)
     for codec, _ in iter_phases(scheme, OneBit):
         yield Finding(
             "D153",
@@ -90,4 +92,33 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
             setting_path,
             help="start from trained weights with `pretrained`",
             severity="warning",
+        )
+
+
+def _check_lora(scheme: Scheme, lora: Lora) -> Iterator[Finding]:
+    """Checks the arguments `start`, `tokens` and `dropout`."""
+    place = ("train", "adapt")
+    if lora.start is not None and (reason := find_path_problem(lora.start)):
+        advice = advise_path(lora.start, "adapters")
+        yield Finding(
+            "D150", f"`{lora.start}` {reason}", (*place, "start"), help=advice
+        )
+    if len(set(lora.tokens)) < len(lora.tokens):
+        message = "`tokens` of `lora` has a token twice"
+        yield Finding("D153", message, (*place, "tokens"), help="list each once")
+    if lora.tokens and getattr(scheme.model, "boundary", None):
+        yield Finding(
+            "D153",
+            "a `bottleneck` has further vectors for the `tokens` of `lora`",
+            (*place, "tokens"),
+            help="train the embedding and the head with `groups`",
+            is_unbuilt=True,
+        )
+    if lora.dropout and any(iter_active_strategies(scheme, Tensor, Sequence, Features)):
+        yield Finding(
+            "D153",
+            "`dropout` of `lora` needs a layer's whole input, which the mesh divides",
+            (*place, "dropout"),
+            help="remove `dropout`, or use `pipeline` or `zero`",
+            is_unbuilt=True,
         )

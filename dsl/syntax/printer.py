@@ -60,7 +60,9 @@ def build_node(
         case bool():
             return tree.Boolean(value)
         case Epochs():
-            return _build_number(int(value), "epoch" if int(value) == 1 else "epochs")
+            return _build_number(
+                value.amount, "epoch" if value.amount == 1 else "epochs"
+            )
         case Tokens():
             return _build_number(int(value), "tokens")
         case Percent():

@@ -243,7 +243,7 @@ class Chats(Term):
     held_out: float | str = _held_out_arg(0.05, alternative="a file pattern")
     partition: Partition | None = _partition_arg()
     template: str | None = arg(
-        "a Jinja file, or `plain`; by default, the model's chat template",
+        "a Jinja file, `plain` or `chatml`; by default, the model's chat template",
         default=None,
         allows_bare_name=True,
     )
@@ -578,7 +578,7 @@ def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
             return paths
         case Chats():
             names = ["files", "held_out", "tokenizer"]
-            names += ["template"] * (source.template != "plain")
+            names += ["template"] * (source.template not in ("plain", "chatml"))
             return {name: getattr(source, name) for name in names}
         case Table() | Images():
             return {"files": source.files, "held_out": source.held_out}

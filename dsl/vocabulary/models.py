@@ -271,6 +271,13 @@ class Lora(Term):
     `targets` also takes the names that `peft` uses, such as `q_proj`. The built-in
     `transformer` keeps some of these in one matrix, as `k_proj` with `v_proj`, and
     `gate_proj` with `up_proj`. They then share an adapter, and the run says so.
+    "all-linear" stands for all layers but the head.
+
+    `tokens` trains the vectors of added or untrained tokens in the embedding and the
+    head, like `trainable_token_indices` of `peft`. The head then gets no adapter.
+
+    `dropout` spares experts, convolutions and the built-in models' heads. Projections
+    that share an adapter also share its mask.
 
     `base` rounds the frozen kernels while they are loaded (QLoRA; Dettmers et al.,
     2023). A value then takes 4.5 bits in `nf4` and 8.5 in `int8`, on devices and in
@@ -295,6 +302,13 @@ class Lora(Term):
         default=None,
         choices=("bf16", "int8", "nf4", "fp8", "mxfp4"),
     )
+    start: str | None = arg(
+        "a folder for `peft`, whose adapters are the first values", default=None
+    )
+    tokens: tuple[int, ...] = arg(
+        "the IDs of tokens whose vectors are trained too", default=(), minimum=0
+    )
+    dropout: float = _dropout_arg("each adapter's input")
 
 
 # These bring their own module, of which the rules know nothing.

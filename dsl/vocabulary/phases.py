@@ -36,18 +36,23 @@ class DataLength(int):
 
     __slots__ = ()
 
+    @property
+    def amount(self) -> float:
+        """The length as a plain number."""
+        return int(self)
+
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({int(self)})"
+        return f"{type(self).__name__}({self.amount})"
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and int(self) == int(other)
+        return type(other) is type(self) and self.amount == other.amount
 
     def __ne__(self, other: object) -> bool:
         # `int` defines `__ne__`, so overriding `__eq__` alone is not enough.
         return not self == other
 
     def __hash__(self) -> int:
-        return hash((type(self).__name__, int(self)))
+        return hash((type(self).__name__, self.amount))
 
 
 class Epochs(DataLength):
@@ -55,13 +60,25 @@ class Epochs(DataLength):
 
     It subclasses `int` so that it is accepted in place of a step count, and is
     converted to steps once the dataset's size is known. It never equals a plain int.
+    A fraction such as `Epochs(0.25)` is kept in `amount`.
 
     Example:
         >>> Epochs(10), Epochs(10) == 10
         (Epochs(10), False)
     """
 
-    __slots__ = ()
+    _amount: float
+
+    def __new__(cls, amount: float = 0) -> "Epochs":
+        """Rounds the integer up, so that any positive amount is a valid length."""
+        epochs = super().__new__(cls, math.ceil(float(amount)))
+        epochs._amount = int(amount) if float(amount).is_integer() else float(amount)
+        return epochs
+
+    @property
+    def amount(self) -> float:
+        """The number of epochs, which may be a fraction."""
+        return self._amount
 
 
 class Tokens(DataLength):

@@ -16,6 +16,7 @@ from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.tasks.precision import round_frozen
@@ -109,6 +110,12 @@ def build_task(
         return round_frozen(task) if is_rounded else task
 
     check_own_codecs(scheme)
+    has_base = scheme.train.pretrained or get_folder(scheme.model)
+    if get_adapter_folder(scheme) is not None and not has_base:
+        raise ValueError(
+            "`start` of `lora` has only adapters: name their model as `pretrained`, or "
+            "import it"
+        )
     parts = parts.with_plugins(scheme)
     model: Any = parts.model
     # A part can come from PyTorch only if the user's program has imported `torch`. An

@@ -8,10 +8,10 @@ from collections.abc import Collection
 from pathlib import Path
 
 from diamond.dsl.vocabulary.hub.imported import LAYOUT_FILE, get_folder
-from diamond.dsl.vocabulary.queries.base_model import find_hub_model
+from diamond.dsl.vocabulary.queries.base_model import find_hub_model, get_adapter_folder
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.processes.peers import fail_together
+from diamond.runtime.processes.peers import check_same_settings, fail_together
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.training.session import Session
 
@@ -49,6 +49,13 @@ def compare_pretrained(session: Session, note: LogFn) -> None:
     expected = session.peers.run_on_first(lambda: own)
     with fail_together(session.peers):
         pins.check_host(base, expected)
+    if name := get_adapter_folder(session.scheme):
+        from diamond.runtime.hub.pretrained.peft_folder import list_peft_files
+
+        files = list_peft_files(session.root, name).items()
+        check_same_settings(
+            session.peers, {file: digest for file, (_, digest) in files}
+        )
 
 
 def check_pretrained(

@@ -32,6 +32,7 @@ from diamond.dsl.vocabulary import Scheme, Table, Text
 from diamond.dsl.vocabulary.data import get_path_arguments
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry
 from diamond.runtime.buckets.homes import find_copy
@@ -200,7 +201,7 @@ def download_config(location: Path, folder: str) -> Path:
 def _list_patterns(scheme: Scheme) -> list[PurePosixPath]:
     """Returns globs for all files that a scheme names: data, model and weights."""
     names = [*get_path_arguments(scheme.data).values(), get_folder(scheme.model)]
-    names.append(scheme.train.pretrained)
+    names += [scheme.train.pretrained, get_adapter_folder(scheme)]
     texts = [x.replace(SITE, "*") for x in names if isinstance(x, str)]
     # Ranges are left to `_matches`, since each pattern takes a request of its own.
     listed = (each for text in texts for each in (text, *expand_pattern(text, [LIST])))

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.runtime.checkpoints.identity import describe_run
 from diamond.runtime.storage.caches.former_copies import read_inherited_time
 from diamond.runtime.storage.caches.seals import read_checksum
@@ -76,8 +77,8 @@ def identify_training(
     run["versions"]["diamondc"] = TRAINING_VERSION
     # The digests cover only the shapes of files that are read lazily.
     files = [file.path for file in fingerprint.files.values()]
-    if train.pretrained is not None:
-        weights = root / train.pretrained
+    for name in filter(None, (train.pretrained, get_adapter_folder(session.scheme))):
+        weights = root / name
         files += sorted(weights.glob("*")) if weights.is_dir() else [weights]
     facts = [jax.default_backend(), train.steps, train.accumulate, repr(train.metrics)]
     inputs = [fingerprint.checksums, held_out, hash_files(files)]

@@ -55,6 +55,10 @@ class Place(NamedTuple):
         is_same = earlier and earlier[-1][1:] == size[1:]
         return self._replace(sizes=earlier if is_same else [*earlier, size])
 
+    def since(self, batch: int) -> "Place":
+        """Returns the sizes of a run that would have begun with this batch."""
+        return Place([x._replace(first=max(x.first - batch, 0)) for x in self.sizes])
+
     @property
     def row_offset(self) -> int:
         """How many more rows the run has read than it would at its present size."""

@@ -22,10 +22,9 @@ import ml_dtypes
 import numpy as np
 
 from diamond.compiler.parallelism.layers.packing import FORMATS
-from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.vocabulary.data import Chats
+from diamond.dsl.vocabulary.data import Chats, Text
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, get_folder
+from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, Imported, get_folder
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.experts import find_experts
@@ -44,6 +43,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
     write_hugging_face,
     write_peft,
 )
+from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import (
     export_files,
     export_peft,
@@ -177,16 +177,10 @@ def export_weights(
         if name.endswith((".mean", ".var"))
         or not find_group(scheme.train, name.replace(".", "/")).frozen
     }
-    is_imported = not is_file and get_folder(scheme.model)
-    if adapter and not is_imported:
+    if adapter and is_file:
         tensors = {
             k: x for k, x in tensors.items() if k in moved or is_adapter_param(k)
         }
-    if adapter and not (is_file or is_imported or all(map(is_adapter_param, moved))):
-        raise InvalidSchemeError(
-            f"a `peft` directory would lack what was trained whole{NOT_BUILT}: "
-            f"write a {SUFFIX} file, or export the merged model"
-        )
     with _explain_errors(run, to, dtype):
         if is_gguf:
             _check_gguf(run, run_dir, to, warn)
@@ -196,20 +190,10 @@ def export_weights(
         elif is_file:
             export_target.check_file(to)
             write_tensors(to, _prepare(to, tensors, note), metadata)
-        elif adapter and lora and is_imported:
-            export_target.check_adapter_directory(run, to)
-            tensors, config = export_peft.convert_adapters(run, tensors)
-            write_peft(to, lora, _prepare(to, tensors, note), config, notes)
-            note(export_peft.explain_loading(run, config, str(to)))
-        elif adapter and isinstance(scheme.model, Transformer):
-            export_target.check_space(to, tensors)
-            export_target.check_adapter_directory(run, to)
-            base = export_target.read_origin(run).get("path")
-            write_adapter(scheme, tensors, to, base, notes)
+        elif adapter and isinstance(scheme.model, Transformer | Imported):
+            _write_adapter_directory(run, tensors, to, notes, warn, note)
         else:
             _write_model_directory(run, tensors, to, notes, cast, warn, note)
-    if adapter and not is_file:
-        _warn_of_own_chat_files(run, warn)
     if adapter:
         export_target.warn_of_changed_base(run, warn)
     if not adapter and lora and lora.base in FORMATS:
@@ -272,19 +256,43 @@ def _prepare(to: Path, tensors: Tensors, note: LogFn) -> Tensors:
     return show_progress(tensors, "writing the weights", note)
 
 
-def _warn_of_own_chat_files(run: TrainedRun, warn: LogFn) -> None:
-    """Warns if an adapter would be prompted in another way than it was trained.
-
-    A directory for `peft` has no tokenizer, so its user takes that of the base model.
-    """
-    data = run.scheme.data
-    if isinstance(data, Chats) and (data.template or data.tokenizer):
-        name = "template" if data.template else "tokenizer"
-        warn(
-            f"the adapters were trained with another `{name}` than the base model's, "
-            "and their directory has none: load the tokenizer from an export without "
-            "`--adapter`"
-        )
+def _write_adapter_directory(
+    run: TrainedRun,
+    tensors: Tensors,
+    to: Path,
+    notes: dict[str, str],
+    warn: LogFn,
+    note: LogFn,
+) -> None:
+    """Writes a folder for `peft`, with any tokenizer or template of the run's own."""
+    scheme = run.scheme
+    lora = scheme.train.adapt
+    assert lora is not None
+    files = {}
+    base = Path(scheme.train.pretrained or get_folder(scheme.model) or "")
+    names = (getattr(scheme.data, key, None) for key in ("template", "tokenizer"))
+    is_text = isinstance(scheme.data, Chats | Text)
+    if is_text and any(name and Path(name) != base / TOKENIZER for name in names):
+        if export_target.has_model(to):
+            warn(
+                f"{to} keeps the base's template and tokenizer, although the adapters "
+                "were trained with others: export to a new directory to get those"
+            )
+        else:
+            files = export_files.collect_chat_files(run)
+    export_target.check_adapter_directory(run, to, files)
+    stale = export_target.find_stale_chat_files(to, files)
+    if get_folder(scheme.model):
+        tensors, config = export_peft.convert_adapters(run, tensors)
+        write_peft(to, lora, _prepare(to, tensors, note), config, notes, files)
+        note(export_peft.explain_loading(run, config, str(to)))
+    else:
+        factors, extras = export_peft.split_built_in(run, tensors)
+        export_target.check_space(to, factors | extras)
+        path = export_peft.find_pretrained(run)
+        write_adapter(scheme, factors, to, path, notes, extras=extras, files=files)
+    for file in stale:
+        file.unlink()
 
 
 def _write_model_directory(

@@ -1,23 +1,38 @@
-"""Converts the adapters of an imported model for `peft`, to load on the download.
+"""Converts what a run with adapters has trained for `peft`, to load on the download.
 
 `peft` wraps each adapted layer, and adds the adapter's output to the layer's. Any other
-layer that the run has changed is saved whole, as one of its `modules_to_save`. All
-layers are named by their full paths, so an encoder's `q_proj` gets no adapter.
+layer that the run has changed is saved whole, as one of its `modules_to_save`. The
+layers of an imported model are named by their full paths, so an encoder's `q_proj` gets
+no adapter. `write_adapter` converts the factors of the built-in transformer.
 """
 
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+from diamond.dsl.check.pretrained_files import find_missing_weights
 from diamond.dsl.vocabulary.hub.hugging_face import read_config
 from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, KEPT_FOLDER
 from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.failures import DataError
 from diamond.runtime.hub.graphs.graph import GraphModel, iter_refs
 from diamond.runtime.hub.imported.folder import read_folder
 from diamond.runtime.hub.imported.layout import read_layout
 from diamond.runtime.hub.imported.open import read_graph
-from diamond.runtime.hub.pretrained.hugging_face import name_hub_base
+from diamond.runtime.hub.pretrained.hugging_face import (
+    HEAD,
+    PEFT_PREFIX,
+    ROWS_SUFFIX,
+    name_hub_base,
+)
+from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.hub.pretrained.omitted import find_imported
+from diamond.runtime.inference.export_target import read_origin
 from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.models.token_rows import find_tables
 from diamond.runtime.weights.lazy import Weights
 
 # A plain layer passes its weight to one of these operators.
@@ -61,6 +76,12 @@ def convert_adapters(run: TrainedRun, tensors: Weights) -> tuple[Weights, Weight
         result[f"{layer}.lora_A.weight"] = a
         # The second factor of a convolution is a convolution of size one.
         result[f"{layer}.lora_B.weight"] = b.reshape(b.shape + (1,) * (a.ndim - 2))
+    for name, (table, _) in find_tables(tensors).items():
+        for key in (table, *model.tensors[table].aliases):
+            # `peft` finds a tied head by itself.
+            is_tied_head = key == HEAD and model.tensors[table].aliases
+            if (layer := key.removesuffix(".weight")) not in whole and not is_tied_head:
+                result[f"{layer}{ROWS_SUFFIX}"] = tensors[name]
     # Some wrappers are imported as their bare decoder, whose layers have shorter paths.
     # `peft` does not convert between the two, and goes on without the adapters that it
     # cannot place. So each layer is written under both paths, and either class works.
@@ -68,16 +89,73 @@ def convert_adapters(run: TrainedRun, tensors: Weights) -> tuple[Weights, Weight
     if any(recipe.names == [name.replace(*_WRAPPING)] for name, recipe in renamed):
         result |= {name.replace(*_WRAPPING): x for name, x in result.items()}
     targets = {key.partition(".lora_")[0] for key in result if ".lora_" in key}
-    whole = {key.rpartition(".")[0] for key in result if ".lora_" not in key}
     return {f"base_model.model.{name}": x for name, x in result.items()}, {
         # For a classifier, a task would make `peft` expect a head, trained or not.
         "task_type": "CAUSAL_LM" if read_folder(kept).task == "language" else None,
         "base_model_name_or_path": _find_download(run),
         **name_hub_base(run.scheme),
         "target_modules": sorted(targets),
-        "modules_to_save": sorted(whole) or None,
+        "modules_to_save": None,  # `write_peft` lists any.
         "fan_in_fan_out": "transposed" in roles.values(),
     }
+
+
+def split_built_in(run: TrainedRun, tensors: Weights) -> tuple[Weights, Weights]:
+    """Returns a transformer's factors, and all else that is trained as `peft` names it.
+
+    A layer that is saved whole includes its adapter.
+
+    Raises:
+        ValueError: If `peft` cannot express what the run has trained.
+    """
+    train = run.scheme.train
+    model = run.scheme.model
+    assert isinstance(model, Transformer)
+    vocabulary = 2  # A served run may lack both tables, whose size is then not needed.
+    for name, dim in (("embed", 0), ("head.kernel", 1)):
+        if name in tensors:
+            vocabulary = tensors[name].shape[dim]
+    mappings = {x.name: x for x in map_params(replace(model, vocabulary=vocabulary))}
+    trained = (x for x in mappings if not find_group(train, x.replace(".", "/")).frozen)
+    whole = {name.rsplit(".", 1)[0] for name in trained}
+    factors = {
+        name: tensor
+        for name, tensor in tensors.items()
+        if ".adapter." in name and name.partition(".adapter.")[0] not in whole
+    }
+    merged = convert_weights(tensors, train)
+    rows = {table: tensors[name] for name, (table, _) in find_tables(tensors).items()}
+    extras: Weights = {}
+    for name, mapping in mappings.items():
+        if (layer := name.rsplit(".", 1)[0]) in whole:
+            # `transformers` fuses and renames a mixture. A served run may have left a
+            # layer's frozen tensors to the download.
+            if (model.experts and ".mlp." in name) or name not in merged or not factors:
+                fact = f"`peft` cannot hold `{layer}`, which was trained whole"
+                raise ValueError(f"{fact}: {_WAY_OUT}")
+            extras |= mapping.to_hf(merged[name])
+        elif name in rows:
+            extras[mapping.hf_names[0].removesuffix(".weight") + ROWS_SUFFIX] = rows[
+                name
+            ]
+    if model.tied and "embed" in whole:  # `peft` unties a layer that it replaces.
+        extras[HEAD] = merged["embed"]
+    return factors, {f"{PEFT_PREFIX}{name}": x for name, x in extras.items()}
+
+
+def find_pretrained(run: TrainedRun) -> str | None:
+    """Returns the path of `pretrained`, or None if this machine lacks its weights."""
+    name = run.scheme.train.pretrained
+    origin = read_origin(run).get("path")
+    if name is None or not isinstance(origin, str):
+        return name
+    # A served run has recorded the coordinator's folder.
+    roots = Path.cwd(), *run.directory.resolve().parents
+    for path in (Path(origin), *(root / name for root in roots)):
+        with contextlib.suppress(OSError):
+            if not find_missing_weights(path):
+                return str(path)
+    return None
 
 
 def _find_whole_layers(run: TrainedRun, model: GraphModel, lora: set[str]) -> set[str]:

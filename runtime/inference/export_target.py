@@ -101,11 +101,29 @@ def check_file(path: Path) -> None:
     )
 
 
-def check_adapter_directory(run: TrainedRun, directory: Path) -> None:
-    """Raises `SetupError` unless an adapter may be written to `directory`."""
-    _check_files(directory, ADAPTER_FILE, ADAPTER_CONFIG, (), _is_own_adapter)
-    has_model = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
-    if has_model and not _has_base(run, directory):
+def has_model(directory: Path) -> bool:
+    """Returns whether a directory has the weights of a whole model."""
+    return any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+
+
+def find_stale_chat_files(directory: Path, files: Files) -> list[Path]:
+    """Returns the unedited tokenizer files of earlier adapters that `files` lack."""
+    with contextlib.suppress(*READ_ERRORS):
+        checksums = dict(json.loads(read_metadata(directory / ADAPTER_FILE)[FILES_KEY]))
+        others = (
+            directory / name for name in list_files(directory) if name not in files
+        )
+        return [
+            x for x in others if checksums.get(x.name) == zlib.crc32(x.read_bytes())
+        ]
+    return []
+
+
+def check_adapter_directory(run: TrainedRun, directory: Path, files: Files) -> None:
+    """Raises `SetupError` unless an adapter and `files` may go to `directory`."""
+    changed = [name for name in files if not _has_bytes(directory / name, files[name])]
+    _check_files(directory, ADAPTER_FILE, ADAPTER_CONFIG, changed, _is_own_adapter)
+    if has_model(directory) and not _has_base(run, directory):
         raise SetupError(
             f"{directory} has a whole model, to which `transformers` would add the "
             f"adapter: {WAY_OUT}"

@@ -14,6 +14,7 @@ from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.adapters import is_adapter_param
+from diamond.runtime.models.token_rows import find_tables
 from diamond.runtime.weights.lazy import Deferred, Index, Weights
 
 
@@ -38,6 +39,7 @@ def convert_weights(
     lora = train.adapt if merges else None
     wide = np.float64 if train.precision == "fp64" else np.float32
     converted = {}
+    rows = {table: (name, dim) for name, (table, dim) in find_tables(tensors).items()}
     for name, tensor in tensors.items():
         if lora and is_adapter_param(name):
             continue
@@ -52,6 +54,11 @@ def convert_weights(
             # PyTorch's `weight` has its outputs first.
             factors = (a, b) if leaf == "kernel" else (b, a)
             tensor = _merge(tensor.astype(own), lora.alpha / lora.rank, *factors)
+        if lora and name in rows:
+            source, dim = rows[name]
+            tensor = _replace_rows(
+                tensor.astype(own), dim, lora.tokens, tensors[source]
+            )
         # The cast comes last, so that a merged value is rounded only once.
         converted[name] = tensor.astype(dtype or own)
     return converted
@@ -83,3 +90,17 @@ def _merge(kernel: Any, scale: float, left: Any, right: Any) -> Deferred:
         return merged.reshape(values.shape)
 
     return Deferred(kernel.shape, kernel.dtype, read)
+
+
+def _replace_rows(table: Any, dim: int, tokens: tuple[int, ...], rows: Any) -> Deferred:
+    """Gives `tokens` their trained `rows`, in a table with tokens along `dim`."""
+
+    def read(index: Index) -> Any:
+        values = np.array(table[index])
+        wanted = range(table.shape[dim])[index[dim]]
+        for token, row in zip(tokens, rows, strict=True):
+            if token in wanted:
+                values.swapaxes(0, dim)[wanted.index(token)] = row[index[1 - dim]]
+        return values
+
+    return Deferred(table.shape, table.dtype, read)

@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.queries.groups import (
     find_adapted_layer,
     is_target,
+    is_token_rows,
 )
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.dim_names import read_dim_names
@@ -36,6 +37,7 @@ from diamond.runtime.models.expert_layers import ExpertDense
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.models.initial_noise import sample_normal_by_keys
 from diamond.runtime.models.layers import Dense, PackedParam, transpose_gradient
+from diamond.runtime.models.token_rows import add_token_rows
 
 M = TypeVar("M", bound=nnx.Module)
 
@@ -66,7 +68,12 @@ class Adapter(nnx.Module):
         # This changes the gradient's last bits, and runs without `base` keep theirs.
         if self.has_base and is_traced_for_cpu():
             a = transpose_gradient(a)
-        return self.scale * (x @ a) @ b.reshape(len(b), -1)
+        return self.scale * (self.apply_dropout(x) @ a) @ b.reshape(len(b), -1)
+
+    def apply_dropout(self, x: jax.Array) -> jax.Array:
+        """Applies any dropout that `add_adapters` has attached."""
+        drop: nnx.Dropout | None = getattr(self, "drop", None)
+        return x if drop is None else drop(x)
 
     def read_factors(self) -> tuple[jax.Array, jax.Array]:
         """Returns the values of `a` and `b`."""
@@ -85,6 +92,7 @@ class WeightAdapter(nnx.Module):
 
     def __init__(self, weight: Any, config: Lora, key: jax.Array) -> None:
         self.scale = config.alpha / config.rank
+        self.dropout = config.dropout
         rows, *columns = weight.shape
         a = jnp.zeros((config.rank, *columns), jnp.float32)
         b = jnp.zeros((rows, config.rank), jnp.float32)
@@ -139,6 +147,7 @@ def _adapt_class(cls: Any) -> Any:
             return y
         x, a, b = (x.astype(y.dtype) for x in (inputs, *self.adapter.read_factors()))
         dims = sorted(dim % x.ndim for dim in getattr(self, "axis", [-1]))
+        x = self.adapter.apply_dropout(x)
         low_rank = jnp.tensordot(x, a, (dims, list(range(len(dims)))))
         return y + jnp.tensordot(self.adapter.scale * low_rank, b, 1)
 
@@ -168,17 +177,29 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     """
     if config is None:
         return module
-    layers = _find_targets(module, config.targets)
+    if (config.tokens or config.dropout) and hasattr(module, "graph_model"):
+        raise ValueError("`tokens` and `dropout` of `lora` need a model in JAX")
+    # `peft` cannot give one layer both rows and factors.
+    tables = add_token_rows(module, config.tokens) if config.tokens else []
+    layers = [x for x in _find_targets(module, config.targets) if x not in tables]
     for path, node in list(nnx.iter_graph(module)):
         weight = vars(node).get("weight") if isinstance(node, nnx.Module) else None
         name = "".join(f"{key}/" for key in path)
         is_matrix = getattr(weight, "torch_role", "") in ("matrix", "transposed")
-        if is_matrix and is_target(name, config.targets or ["*"]):
+        if (
+            is_matrix
+            and node not in tables
+            and is_target(name, config.targets or ["*"])
+        ):
             node.adapter = WeightAdapter(weight, config, rngs.params())
     shapes = [(*x.kernel.shape[: find_input_dims(x)[1]], config.rank) for x in layers]
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
         layer.adapter = nnx.data(Adapter(layer, config, noise))
+        # An expert's rows belong to no fixed example, by which a mask could be seeded.
+        is_linear = type(layer) in (Dense, nnx.Linear, nnx.LinearGeneral)
+        if config.dropout and is_linear and layer is not getattr(module, "head", None):
+            layer.adapter.drop = nnx.Dropout(config.dropout, rngs=rngs)
         object.__setattr__(layer, "__class__", _adapt_class(layer.__class__))
     return module
 
@@ -222,5 +243,6 @@ def adapt_model(model: nnx.Module | ModuleFactory, train: Train) -> Any:
 
 
 def is_adapter_param(name: str) -> bool:
-    """Whether a dotted path such as `up.adapter.a` refers to an adapter factor."""
-    return find_adapted_layer(name.replace(".", "/")) is not None
+    """Whether a dotted path such as `up.adapter.a` is one that `lora` has added."""
+    path = name.replace(".", "/")
+    return find_adapted_layer(path) is not None or is_token_rows(path)

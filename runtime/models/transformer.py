@@ -27,6 +27,7 @@ from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS
 from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.blocks import BlockCall, apply_blocks
 from diamond.runtime.models.boundaries import (
@@ -50,6 +51,11 @@ from diamond.runtime.models.layers import (
     make_normal_param,
 )
 from diamond.runtime.models.segments import FoldedInput, Segments, map_activations
+from diamond.runtime.models.token_rows import (
+    TokenLogits,
+    compute_token_logits,
+    replace_embeddings,
+)
 
 # Initial scale of a tied embedding, as in GPT-2. The untied scale of 1 would give far
 # too large logits.
@@ -258,6 +264,8 @@ class TransformerModule(nnx.Module):
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""
         x = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
+        if (rows := getattr(self, TOKEN_ROWS, None)) is not None:
+            x = replace_embeddings(x, tokens, rows)
         return apply_dropout(self.drop, self._add_positions(x), self.sequence_group)
 
     def look_up_rows(
@@ -321,12 +329,22 @@ class TransformerModule(nnx.Module):
     def compute_logits(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to `[examples, tokens, local_vocab]`."""
         x = self.norm(x)
-        if self.head is not None:
-            return self.head(x)
-        # With tied weights, the embedding matrix acts as a column-parallel head.
         if self.vocab_group is not None:
             x = self.vocab_group.copy_to_group(x)
-        return fp32_einsum("bte,ve->btv", x, self.embed[...])
+        if self.head is None:  # The tied embedding acts as a column-parallel head.
+            logits = fp32_einsum("bte,ve->btv", x, self.embed[...])
+        else:
+            logits = self.head(x, is_copied=True)
+        if trained := self._compute_token_logits(x):
+            logits = logits.at[..., trained.columns].set(trained.values, mode="drop")
+        return logits
+
+    def _compute_token_logits(self, x: jax.Array) -> TokenLogits | None:
+        """Returns the logits of any `tokens` of `lora`, given the head's input."""
+        if (rows := getattr(self.head or self, TOKEN_ROWS, None)) is None:
+            return None
+        num_local = self.head.out_shape[0] if self.head else self.embed.shape[0]
+        return compute_token_logits(x, rows, num_local, self.vocab_group)
 
     def gather_logits(self, x: jax.Array) -> jax.Array:
         """Like `compute_logits`, with the tokens and the vocabulary of all devices."""
@@ -337,13 +355,14 @@ class TransformerModule(nnx.Module):
 
     def factor_logits(self, x: jax.Array) -> Logits:
         """Like `compute_logits`, but leaves a long sequence's product to the loss."""
-        if not is_long(x.shape[1]):
+        if not is_long(x.shape[1]) or hasattr(self, TOKEN_ROWS):
             return self.compute_logits(x)
         return FactoredLogits(*self._list_factors(x))
 
     def factor_frozen_logits(self, x: jax.Array) -> Logits:
         """Like `factor_logits`, for a head whose kernel is not trained."""
         is_plain = not (self.vocab_group or getattr(self.head, "adapter", None))
+        is_plain = is_plain and not hasattr(self, TOKEN_ROWS)
         # A GPU would have to wait for its host to choose the product's size.
         if is_plain and is_traced_for_cpu() and not is_long(x.shape[1]):
             return FrozenLogits(*self._list_factors(x))
@@ -351,13 +370,15 @@ class TransformerModule(nnx.Module):
 
     def factor_whole_logits(self, x: jax.Array) -> Logits:
         """Like `gather_logits`, but forms no long or sharded product."""
+        if hasattr(self, TOKEN_ROWS):
+            return self.gather_logits(x)
         groups = self.vocab_group, self.sequence_group
         if not (is_long(x.shape[1]) or any(groups)):
             return self.compute_logits(x)
         return WholeLogits(*self._list_factors(x), *groups)
 
     def _list_factors(self, x: jax.Array) -> tuple[jax.Array, jax.Array, int]:
-        """Returns the head's inputs, its kernel, and that kernel's dim of classes."""
+        """Returns the fields of `FactoredLogits`."""
         x = self.norm(x)
         if self.vocab_group is not None:
             x = self.vocab_group.copy_to_group(x)

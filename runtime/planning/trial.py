@@ -153,7 +153,7 @@ def shrink_scheme(scheme: Scheme, steps: int) -> Scheme:
         groups=tuple(replace(x, optimizer=None) for x in scheme.train.groups),
     )
     if train.pretrained is None:  # Patterns may name layers that the copy lacks.
-        adapt = train.adapt and replace(train.adapt, targets=())
+        adapt = train.adapt and replace(train.adapt, targets=(), start=None, tokens=())
         train = replace(train, groups=(), adapt=adapt)
     copy = Scheme(scheme.name, model, data, train, mesh, replicas=replicas)
     raise_findings(f for f in iter_findings(copy) if f.severity == "error")

@@ -35,7 +35,7 @@ from diamond.dsl.vocabulary.hub import imported
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
-from diamond.dsl.vocabulary.queries.base_model import find_hub_model
+from diamond.dsl.vocabulary.queries.base_model import find_hub_model, get_adapter_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -126,7 +126,11 @@ class DataLimits:
         if not lists:
             return
         real_root = self.root.resolve()
-        model_files = [*self._list_pretrained_files(), *self._list_model_files()]
+        model_files = [
+            *self._list_weight_files(self.scheme.train.pretrained),
+            *self._list_weight_files(get_adapter_folder(self.scheme)),
+            *self._list_model_files(),
+        ]
         fetched = model_files if find_hub_model(self.scheme) else []
         for path in (*paths, *model_files):
             names = [path.relative_to(self.root)]
@@ -340,10 +344,10 @@ class DataLimits:
         names = *imported.MAX_FILE_BYTES, f"{imported.DOWNLOAD_FOLDER}/*.safetensors"
         return [x for name in names if folder for x in (self.root / folder).glob(name)]
 
-    def _list_pretrained_files(self) -> list[Path]:
-        if self.scheme.train.pretrained is None:
+    def _list_weight_files(self, name: str | None) -> list[Path]:
+        if name is None:
             return []
-        path = self.root / self.scheme.train.pretrained
+        path = self.root / name
         if not path.is_dir():
             return [path]
         return [

@@ -27,6 +27,8 @@ LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"
 # Among the settings of a served run, only a pipeline of sites has this one.
 BLOCKS_FIELD = "blocks of the stages"
+# In the description of a pipeline's data, this is the step at which it was replaced.
+FIRST_STEP = "first_step"
 RECORD_FILE, MAX_RECORD_BYTES = "sites/record.json", 2**28
 
 

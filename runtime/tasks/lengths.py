@@ -59,7 +59,7 @@ def convert_lengths(
                 "in steps"
             )
         batch_size: int = next(iter(batch.values())).shape[0]
-        return math.ceil(length * (data.num_examples / batch_size))
+        return math.ceil(length.amount * (data.num_examples / batch_size))
 
     scheme = replace_data_lengths(scheme, count_steps)
     # Rules that involve step counts could not be checked until now. Those on the

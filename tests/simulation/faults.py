@@ -12,6 +12,7 @@ import tempfile
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.storage.sites import RECORD_FILE
 from tests.simulation.disks import ARRAYS_FILE, damage_file
+from tests.simulation.training import FILES
 
 SECONDS = [2, 12, 40, 100]  # A drawn fault lasts one of these.
 
@@ -365,6 +366,12 @@ def train_longer(strike):
     num_steps = settings.num_steps + 4
     strike.coordinator.settings = dataclasses.replace(settings, num_steps=num_steps)
     strike.invariants.accept_losses()
+
+
+def change_data(strike):
+    """Is in neither list, since the story's best step has to come after it."""
+    strike.tell("the run is stopped, and goes on with other data")
+    _serve_anew(strike, file=FILES[1])
 
 
 def _serve_anew(strike, **changes):

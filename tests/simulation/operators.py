@@ -136,7 +136,7 @@ class Operator:
         coordinator.serves_former_cut = not coordinator.serves_former_cut
 
     def _pass_change(self, machine):
-        is_explained = self.world.has_struck("change_rate", *LOSSES)
+        is_explained = self.world.has_struck("change_rate", "change_data", *LOSSES)
         self.world.require(is_explained, "--change is asked for without cause")
         self.world.note_recovery("--change is passed as advised")
         self.coordinator.may_change = True

@@ -69,7 +69,7 @@ class States:
     def begin(self, history, start):
         settings = self._settings
         updates = self.histories[start.history].updates[: start.step]
-        update = Update(settings.rate, settings.num_replicas)
+        update = Update(settings.rate, settings.num_replicas, settings.file)
         updates += [update] * (settings.num_steps - start.step)
         self.histories[history] = History(start, updates, settings.num_stages)
         self.latest = history

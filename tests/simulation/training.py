@@ -31,6 +31,7 @@ from tests.simulation.patches import Patches
 EVALUATE_EVERY = 4
 ARCHIVE_EVERY = 6
 BATCH = 12
+FILES = "points.npz", "more.npz"
 MOMENTUM = 0.5
 # With this width, a copy of a stage takes several pieces, and can break off midway.
 WIDTH = 12
@@ -82,6 +83,7 @@ class Settings:
     num_steps: int = 12
     rate: float = 0.02
     keeps_best: bool = True
+    file: str = FILES[0]
 
     @property
     def num_sites(self):
@@ -134,7 +136,7 @@ class Settings:
         )
         text = f"""
             model tiny {{}}
-            data arrays {{ file = "points.npz"; batch = {BATCH}; held_out = 0.05 }}
+            data arrays {{ file = "{self.file}"; batch = {BATCH}; held_out = 0.05 }}
             train {{
               optimizer = sgd(lr = {self.rate}, momentum = {MOMENTUM})
               steps = {self.num_steps}; precision = fp64
@@ -178,6 +180,7 @@ class Update(NamedTuple):
 
     rate: float
     num_replicas: int
+    file: str
     groups: frozenset = frozenset()
 
 
@@ -187,10 +190,12 @@ class Training:
     def __init__(self, root):
         shortcuts.install(Patches())
         self.root = root
-        points = np.random.RandomState(0).normal(size=(120, 3))
-        np.savez(root / "points.npz", x=points, y=(points[:, 0] > 0).astype(np.int32))
-        session = open_session(Settings().load_scheme(), root)
-        self._data = session.data
+        self._data = {}
+        for file, size in zip(FILES, (120, 127), strict=True):
+            points = np.random.RandomState(0).normal(size=(size, 3))
+            np.savez(root / file, x=points, y=(points[:, 0] > 0).astype(np.int32))
+            session = open_session(Settings(file=file).load_scheme(), root)
+            self._data[file] = session.data
         self._differentiate = jax.jit(jax.grad(session.task.loss))
         initial = session.task.init(jax.random.key(0))
         self._structure = jax.tree.structure(initial)
@@ -213,7 +218,7 @@ class Training:
             scheme = job.hosted.scheme
             train = dataclasses.replace(scheme.train, keep=None, steps=1)
             key = (
-                dataclasses.replace(scheme, train=train),
+                dataclasses.replace(scheme, train=train, data=None),
                 stage,
                 tuple(job.parts[stage].blocks),
             )
@@ -254,7 +259,8 @@ class Training:
         if updates not in self._references:
             *earlier, update = updates
             params, momentum = map(dict, self.compute_reference(tuple(earlier)))
-            gradients = self._list_gradients(params, len(earlier), update.num_replicas)
+            index = sum(x.file == update.file for x in earlier)
+            gradients = self._list_gradients(params, index, update)
             for name, group in update.groups:
                 mean = np.mean([gradients[rank][name] for rank in group], axis=0)
                 momentum[name] = MOMENTUM * momentum[name] + mean
@@ -262,12 +268,16 @@ class Training:
             self._references[updates] = params, momentum
         return self._references[updates]
 
-    def _list_gradients(self, params, step, num_replicas):
+    def _list_gradients(self, params, index, update):
         """Returns the gradient of each replica's share of a batch."""
         tree = jax.tree.unflatten(self._structure, params.values())
-        size = BATCH // num_replicas
+        size = BATCH // update.num_replicas
         shares = [slice(start, start + size) for start in range(0, BATCH, size)]
-        batches = [self._data.batch_at(step, rows) for rows in shares]
+        # Other data begins with its second epoch, as no story finishes the first.
+        data = self._data[update.file]
+        if update.file != FILES[0]:
+            data = dataclasses.replace(data, row_offset=data.num_examples)
+        batches = [data.batch_at(index, rows) for rows in shares]
         return [_name_params(self._differentiate(tree, batch)) for batch in batches]
 
 

@@ -96,6 +96,9 @@ class World:
         """Makes an early step the best, which then has to outlive the later ones."""
         if measured.metrics:
             measured.metrics["loss"] = 1.0 + abs(measured.step - self.story.best_step)
+            # The former data was easier, so none of the later losses would be the best.
+            if self.has_struck("change_data"):
+                measured.metrics["loss"] += 100
 
     def _note_sent(self, stream, message, *_):
         self.announce(f"sends {message.kind}")

@@ -17,3 +17,8 @@ def name_base(scheme: Scheme) -> str | None:
     if model := find_hub_model(scheme):
         return model.label
     return scheme.train.pretrained or get_folder(scheme.model)
+
+
+def get_adapter_folder(scheme: Scheme) -> str | None:
+    """Returns the folder for `peft` from which the adapters start, if there is one."""
+    return scheme.train.adapt.start if scheme.train.adapt else None

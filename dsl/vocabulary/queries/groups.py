@@ -13,6 +13,9 @@ from diamond.dsl.vocabulary.training import Group, Train
 # A layer holds its two LoRA matrices, `a` and `b`, in the attribute of this name, which
 # thus appears in their paths.
 ADAPTER_KEY = "adapter"
+# This parameter of an embedding or a head has the vectors of the `tokens` of `lora`.
+TOKEN_ROWS = "token_rows"
+_HEADS = ("head", "lm_head", "embed_out", "classifier", "score")
 # The library `peft` selects layers by their last name in `transformers`. These are the
 # layers of the built-in `transformer` that hold them, some together with others.
 _LAYERS_OF_PEFT = {
@@ -43,6 +46,11 @@ def find_adapted_layer(path: str) -> str | None:
     return f"{layer}/"[1:] if factor in ("a", "b") else None
 
 
+def is_token_rows(path: str) -> bool:
+    """Whether a parameter holds the vectors of the `tokens` of `lora`."""
+    return path.rpartition("/")[2] == TOKEN_ROWS
+
+
 def is_target(layer: str, patterns: Iterable[str]) -> bool:
     """Whether a pattern matches a layer's path, or the path of its weight matrix.
 
@@ -62,6 +70,8 @@ def is_target(layer: str, patterns: Iterable[str]) -> bool:
         for name, own in _LAYERS_OF_MIXTURES.items()
         if name == last or names[0].endswith(own)
     ]
+    if last not in _HEADS:
+        exact.append("all-linear")
     return any(
         pattern in exact or any(fnmatchcase(name, pattern) for name in names)
         for pattern in patterns
@@ -76,7 +86,7 @@ def find_group(train: Train, path: str) -> Group:
     is_frozen = False
     if train.adapt is not None:
         layer = find_adapted_layer(path)
-        is_frozen = layer is None
+        is_frozen = layer is None and not (train.adapt.tokens and is_token_rows(path))
         if layer is not None and not is_target(layer, train.adapt.targets or ["*"]):
             # LoRA does not target this layer. Its adapter exists only to give all
             # blocks the same structure, so it is never trained.

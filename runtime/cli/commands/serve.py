@@ -62,7 +62,8 @@ from diamond.runtime.storage.run_layout import split_checkpoint
     "--change",
     is_flag=True,
     help="Resume even if the learning rate, clipping, loss, average or exchanges have "
-    "changed. The changes are logged in metrics.jsonl. Waiting sites follow a lower "
+    "changed, or the data of a pipeline, whose epochs then count anew. "
+    "The changes are logged in metrics.jsonl. Waiting sites follow a lower "
     "rate by themselves, and have to join and agree again for anything else. Also "
     "accept the loss of saved steps from which the run cannot go on.",
 )

@@ -279,7 +279,11 @@ def _convert_weights(
             return length.count_steps(count_steps(options.steps) or 1)
         if not isinstance(length, DataLength):
             return length
-        rows = length * epoch_rows if isinstance(length, Epochs) else length / context
+        rows = (
+            length.amount * epoch_rows
+            if isinstance(length, Epochs)
+            else length / context
+        )
         return options.rules.place.count_steps(start, rows / config.batch)
 
     weights: dict[str, Weight] = {x.name: x.weight for x in config.sources} or {"": 1.0}

@@ -16,7 +16,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,8 @@ from diamond.runtime.hub.imported.folder import Listing, digest_model, list_mode
 from diamond.runtime.storage import files
 
 PIECE_BYTES = 4 * 2**20
+# A site asks for the files in the `start` of `lora` as if they were in this folder.
+ADAPTERS_FOLDER = "adapters"
 
 
 def mark_scheme(text: str, listing: Listing) -> str:
@@ -139,6 +141,7 @@ class Fetcher:
         listing: The offered files.
         site: The site's index, which keeps sites that share a directory apart.
         note: Is told the progress.
+        source: What precedes the files' names in a request.
     """
 
     link: Link
@@ -146,11 +149,18 @@ class Fetcher:
     listing: Listing
     site: int
     note: LogFn
+    source: str = ""
     _token: str = ""
 
     def fetch_model(self) -> None:
         """Fetches the offered files, and creates the folder once all are whole."""
         self._fetch(self.listing, self._name_partial(self.folder.parent), Path())
+
+    def fetch_folder(self, folder: Path, listing: Listing, source: str = "") -> None:
+        """Fetches the files of another folder over the same connection."""
+        other = replace(self, folder=folder, listing=listing, source=source)
+        other.fetch_model()
+        self._token = other._token
 
     def fetch_download(self, wanted: Listing) -> None:
         """Adds files to the folder's download, and drops the parts of any others."""
@@ -193,7 +203,8 @@ class Fetcher:
             descriptor = files.open_regular(partial, name, os.O_WRONLY | os.O_CREAT)
             with os.fdopen(descriptor, "ab") as file:
                 for start in range(file.tell(), size, PIECE_BYTES):
-                    self.link.send(Fetch(str(subfolder / name), start, self._token))
+                    path = Path(self.source, subfolder, name)
+                    self.link.send(Fetch(str(path), start, self._token))
                     piece = self.link.receive()
                     length = min(PIECE_BYTES, size - start)
                     fits = piece.layouts == [("uint8", (length,))]

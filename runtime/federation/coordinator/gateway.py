@@ -233,6 +233,15 @@ class SiteGateway:
             self.drop(connection, str(error))
             return None
 
+    @property
+    def knows_data(self) -> bool:
+        """Whether the sites have described their data."""
+        return self._questions.are_settled
+
+    def ask_for_data(self) -> None:
+        """Has the stages of a resumed run describe their data, which may be new."""
+        self._questions.ask_again()
+
     def save_record(self) -> None:
         """Saves `record`, or raises `SetupError`."""
         self.record.write(self.run_dir)
@@ -382,7 +391,7 @@ class SiteGateway:
             case protocol.Fetch(name, start, token):
                 if self.model.listing and not token:
                     self.note(f"site {self.label(connection.site)} fetches the model")
-                piece = read_piece(self.model.folder / name, start)
+                piece = read_piece(self.model.locate(name), start)
                 connection.owed.allow(
                     expect_fetch(self.model.list_offered(), piece.token)
                 )
@@ -420,8 +429,10 @@ class SiteGateway:
             hosts=record.hosts,
             origin=record.origin,
             base=self.model.base,
+            adapters=self.model.adapters or None,
             small_files=self.model.small_files or None,
             description=summaries[0] if self.group and summaries else None,
+            asks_for_data=True if summaries and not self.knows_data else None,
             cut=find_blocks(record.meta),
             sizes=record.sizes or None,
             revision=record.revision,

@@ -94,12 +94,21 @@ class Questions:
         self._answers = dict(record.gathered)
         self._doubts = DoubtLog(scheme, record, note)
 
+    @property
+    def are_settled(self) -> bool:
+        """Whether the data has been described, so that the run can be planned."""
+        return protocol.SUMMARY in self._answers
+
+    def ask_again(self) -> None:
+        """Has the data described anew. The record keeps its description until then."""
+        del self._answers[protocol.SUMMARY]
+
     def await_first(self, connection: SiteConnection) -> None:
         """Lets a site that has just connected send its first value."""
         # A site normally begins with the first question. One whose process kept running
         # while it was disconnected has the answers already, so it may send SiteReady at
         # once.
-        again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
+        again = [EXPECT_READY] if self.are_settled else []
         connection.owed.expect_one_of(self._expected[0], *again)
 
     def take(

@@ -19,6 +19,7 @@ from typing import Any
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_branch_support
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
@@ -57,6 +58,7 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.spec.run_spec import RunSpec
+from diamond.runtime.federation.stages.new_data import report_new_data
 from diamond.runtime.federation.state import branches
 from diamond.runtime.federation.state.changes import RestartError
 from diamond.runtime.federation.state.growth import plan_served_start, record_batch
@@ -69,11 +71,13 @@ from diamond.runtime.federation.state.results import (
 )
 from diamond.runtime.federation.state.saved_work import BehindError, SavedWork
 from diamond.runtime.hub.imported.open import open_imported
+from diamond.runtime.hub.pretrained.peft_folder import list_peft_files, read_peft_folder
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saving.places import warn_of_new_split
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start
@@ -222,21 +226,20 @@ def _serve(
     prepare_base(scheme, options.root, progress.note, is_cut=serving.hosted is not None)
     folder = imported.folder if imported else scheme.train.pretrained or ""
     listing = imported.listing if imported else {}
+    if adapters := get_adapter_folder(scheme) or "":
+        read_peft_folder(options.root, adapters)  # No site should fetch one in vain.
     text = model_transfer.mark_scheme(emit_scheme(scheme), listing)
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(_hold_run(scheme, options))
         record, spec = _open_record(
             serving=serving, text=text, run=run, options=options, progress=progress
         )
-        start = spec and plan_served_start(
-            spec=spec,
-            record=record,
-            run_dir=run.path,
-            may_change=options.may_change,
-            note=progress.note,
-        )
-        if start and start.changes:
-            serving.check_change(spec, start, record, options.root)
+        # Like a loss, other data is accepted only at the start that the user has made.
+        asks_for_data = accepts_loss and spec and serving.may_change_data(spec, record)
+        start = None
+        # Whether a finished run has steps left for a change depends on its new data.
+        if spec and not (asks_for_data and record.saved_step >= spec.num_steps):
+            start = _plan_start(serving, spec, record, options, progress)
         resumed = branches.find_resumed_run(record, options.branch_from, run.path)
         may_lack = serving.hosted is not None
         base = offer_base(
@@ -254,6 +257,8 @@ def _serve(
             small_files=list_small_files(scheme, options.root),
             tokenizer=read_tokenizer(scheme, options.root),
             base=base,
+            adapter_folder=options.root / adapters,
+            adapters=list_peft_files(options.root, adapters) if adapters else {},
         )
         saved_work = SavedWork(
             record,
@@ -279,11 +284,15 @@ def _serve(
             note=progress.note,
             questions_class=serving.questions_class,
         )
+        if asks_for_data:
+            gateway.ask_for_data()
         stack.enter_context(gateway.listening())
         signals = stack.enter_context(record_stop_signals())
         advice = "each joins with its invitation"
         if record.is_new_branch:
             advice += ", and with --branch-from"
+        elif record.result is not None and asks_for_data:
+            advice = "the run has ended, and goes on if they join with other data"
         elif record.result is not None:
             advice = "only the model is left to hand over"
         elif record.saved and spec:
@@ -297,19 +306,22 @@ def _serve(
         options.on_listening(address)
         if not record.gathered:
             run.write_info(scheme.name, num_members=num_sites)
-        while protocol.SUMMARY not in record.gathered:
+        described = record.gathered.get(protocol.SUMMARY)
+        while not gateway.knows_data:
             if signals:
                 raise RunInterruptedError("stopped before the first step", signals[0])
             gateway.receive(POLL_SECONDS)
+        if asks_for_data and record.gathered[protocol.SUMMARY] != described:
+            record.result = None
+            spec = _plan(serving, record, options, progress)
+            start = _plan_start(serving, spec, record, options, progress)
+            report_new_data(spec.session, record.data_step, progress.note)
+            warn_of_new_split(start.saved_scheme, scheme, start.saved, progress.note)
+        elif asks_for_data and record.result is not None:
+            progress.note("the data has not changed, so no step is left")
         spec = spec or _plan(serving, record, options, progress)
         if record.result is None:
-            start = start or plan_served_start(
-                spec=spec,
-                record=record,
-                run_dir=run.path,
-                may_change=options.may_change,
-                note=progress.note,
-            )
+            start = start or _plan_start(serving, spec, record, options, progress)
             record.meta = spec.meta
             result = _train(
                 serving=serving,
@@ -423,6 +435,26 @@ def _plan(
     return_large_blocks(2**24)
     serving.review(spec, progress.note)
     return spec
+
+
+def _plan_start(
+    serving: Serving[Any],
+    spec: RunSpec,
+    record: Record,
+    options: ServeOptions,
+    progress: Progress,
+) -> Start:
+    """Returns the start from the sites' checkpoints, if those fit any new settings."""
+    start = plan_served_start(
+        spec=spec,
+        record=record,
+        run_dir=options.run_dir.resolve(),
+        may_change=options.may_change,
+        note=progress.note,
+    )
+    if start.changes:
+        serving.check_change(spec, start, record, options.root)
+    return start
 
 
 def _train(

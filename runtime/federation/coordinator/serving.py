@@ -14,7 +14,7 @@ from typing import Any, Generic
 from diamond.compiler.program.program import Program
 from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Epochs, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.actors.check import find_group_problem, find_invalid_size
@@ -115,6 +115,10 @@ class Serving(ABC, Generic[SpecT]):
 
     def recut(self, spec: SpecT, record: Record, may_change: bool, note: LogFn) -> None:
         """Chooses the start of a run whose sites now hold other parts of the model."""
+
+    def may_change_data(self, spec: SpecT, record: Record) -> bool:
+        """Returns whether `--change` has the sites describe their data again."""
+        return False  # Whole replicas tell of other data whenever they join.
 
     @abstractmethod
     def review(self, spec: SpecT, note: LogFn) -> None:
@@ -279,6 +283,13 @@ class StageServing(Serving[PipelineSpec]):
     ) -> None:
         """Starts from the coordinator's copy."""
         plan_recut(spec, record, may_change, note)
+
+    def may_change_data(self, spec: PipelineSpec, record: Record) -> bool:
+        """Returns whether other data would be trained on. Epochs then count anew."""
+        if not record.saved or (record.result is not None and not record.has_model):
+            return False
+        counts_epochs = isinstance(self.scheme.train.steps, Epochs)
+        return counts_epochs or record.saved_step < spec.num_steps
 
     def plan(
         self, record: Record, root: Path, run_dir: Path, note: LogFn

@@ -112,7 +112,7 @@ def covers_offer(old: Offer, new: Offer) -> bool:
     """Returns whether a site that has agreed to `old` may follow `new` unasked."""
     return (
         (old.text == new.text or lowers_rate(old.text, new.text))
-        and (old.hosts, old.model) == (new.hosts, new.model)
+        and (old.hosts, old.model, old.adapters) == (new.hosts, new.model, new.adapters)
         and is_same_base(old.base, new.base)
         # A site would have to send a tokenizer that the coordinator no longer has.
         and old.tokenizer in (None, new.tokenizer)

@@ -263,10 +263,13 @@ class _Site:
         policies = collect_policies(scheme, state.run.path, state.options.policies)
         state.meter.policies = policies
         check_budgets(scheme, state.run.path, policies, state.progress.note)
-        has_files = state.dialog.listing or state.offer.small_files
+        has_files = (
+            state.dialog.listing or state.offer.small_files or state.offer.adapters
+        )
         self._max_bytes = model_transfer.PIECE_BYTES if has_files else 0
         fetcher = model_files.obtain_graph(state, link, scheme)
-        model_files.obtain_small_files(state, link, scheme)
+        model_files.obtain_small_files(state, fetcher, scheme)
+        model_files.obtain_adapters(state, fetcher, scheme)
         # A stage knows its files only once the model is cut.
         if not hosted or model_files.is_fetched_whole(scheme, state.options.root):
             model_files.obtain_weights(state, fetcher, scheme)

@@ -14,11 +14,17 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.hub.names import HubModel
-from diamond.dsl.vocabulary.queries.base_model import find_hub_model
+from diamond.dsl.vocabulary.queries.base_model import find_hub_model, get_adapter_folder
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_model.digests import FILES
-from diamond.runtime.federation.base_model.model_transfer import Fetcher, has_model
+from diamond.runtime.federation.base_model.model_transfer import (
+    ADAPTERS_FOLDER,
+    Fetcher,
+    has_model,
+    may_create,
+    parse_entries,
+)
 from diamond.runtime.federation.base_model.small_files import (
     choose_missing,
     list_small_files,
@@ -26,7 +32,7 @@ from diamond.runtime.federation.base_model.small_files import (
 from diamond.runtime.federation.messages.protocol import require
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.hub.imported.folder import check_pinned
-from diamond.runtime.hub.pretrained import fetching
+from diamond.runtime.hub.pretrained import fetching, peft_folder
 from diamond.runtime.hub.pretrained.shards import Shards, describe_files, open_download
 from diamond.runtime.hub.remote.listing import is_confirmed
 from diamond.runtime.policy.limits import DataLimits
@@ -60,7 +66,7 @@ def obtain_graph(state: SiteState, link: Link, scheme: Scheme) -> Fetcher:
     return fetcher
 
 
-def obtain_small_files(state: SiteState, link: Link, scheme: Scheme) -> None:
+def obtain_small_files(state: SiteState, fetcher: Fetcher, scheme: Scheme) -> None:
     """Fetches what planning needs of `pretrained`, and removes damaged files.
 
     The user has not agreed to anything yet, so this does not contact the Hub.
@@ -75,16 +81,39 @@ def obtain_small_files(state: SiteState, link: Link, scheme: Scheme) -> None:
     if name and (missing := choose_missing(state.offer.small_files, root, name)):
         _check_policies(state, scheme, (root / name / file for file in missing))
         note("fetching the model's config and tokenizer from the coordinator")
-        fetcher = Fetcher(
-            link=link,
-            folder=root / name,
-            listing=missing,
-            site=state.identity.site,
-            note=note,
-        )
-        fetcher.fetch_model()
+        fetcher.fetch_folder(root / name, missing)
     if is_trusted:
         fetching.remove_damaged_weights(scheme, root, note)
+
+
+def obtain_adapters(state: SiteState, fetcher: Fetcher, scheme: Scheme) -> None:
+    """Fetches any `start` of `lora` with the user's consent, or compares the site's."""
+    if (name := get_adapter_folder(scheme)) is None:
+        return
+    root = state.options.root
+    path = root / name
+    limits = peft_folder.MAX_FILE_BYTES
+    listing = parse_entries(state.offer.adapters, lambda file: limits.get(file, -1))
+    require(listing.keys() == limits.keys(), "the use of other files as adapters")
+    _check_policies(state, scheme, (path / file for file in listing))
+    if not os.path.lexists(path):
+        if not may_create(root, name):
+            raise SetupError(
+                f"{path} is hidden or leads outside: ask for another `start`"
+            )
+        size = format_bytes(sum(size for size, _ in listing.values()))
+        state.dialog.confirm_fetch(
+            {path},
+            f"the run starts from adapters of {size}, to be fetched from the "
+            f"coordinator into {str(path)!r}",
+        )
+        fetcher.fetch_folder(path, listing, source=ADAPTERS_FOLDER)
+    is_complete = all((path / file).is_file() for file in listing)
+    if not is_complete or peft_folder.list_peft_files(root, name) != listing:
+        raise SetupError(
+            f"{path} differs from the adapters that the run starts from: move that "
+            "folder away, and join again to get the coordinator's"
+        )
 
 
 def check_with_hub(state: SiteState, scheme: Scheme, unread: Collection[str]) -> None:

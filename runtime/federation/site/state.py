@@ -36,6 +36,7 @@ from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.spec.inputs import check_tokenizer
 from diamond.runtime.federation.spec.run_spec import RunSpec
+from diamond.runtime.federation.stages.batches import DataDescription, is_same_data
 from diamond.runtime.federation.state.branches import check_origin
 from diamond.runtime.federation.state.record import read_site_file
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
@@ -99,6 +100,7 @@ class SiteState:
         tokenizer: The digest of the coordinator's tokenizer, if it has one.
         offer: The latest one that `take_offer` has accepted. Its description of a
             pipeline's data has not been checked.
+        description: That of the data for which this site has last planned a stage.
         log: The site's metrics, once `open_log` has been called.
         profiler: Traces a few steps from then on, if the user has asked for that.
     """
@@ -139,6 +141,7 @@ class SiteState:
         )
         self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None
+        self.description: DataDescription | None = None
         self._first_offer: Offer | None = None
 
     def take_offer(self, offer: Offer, spec: RunSpec | None) -> bool:
@@ -165,11 +168,22 @@ class SiteState:
         self.offer = offer
         self.tokenizer = offer.tokenizer
         file.run = offer.run
-        if (file.accepted, file.num_restarts) == (dialog.digest, offer.restarts):
+        if isinstance(offer.description, dict):
+            self.check_data(offer.description)
+        if (file.accepted, file.num_restarts) != (dialog.digest, offer.restarts):
+            file.result = None
+        elif not offer.asks_for_data:
             return True
-        file.result = None
         self.stack.close()  # This frees what was reserved of a privacy budget.
         return False
+
+    def check_data(self, description: DataDescription) -> None:
+        """Raises `DeclinedError` if the run has got other data during this `join`."""
+        former = (
+            self.description if self.offer.restarts == self.file.num_restarts else None
+        )
+        if former and self.offer.saved_step and not is_same_data(former, description):
+            raise DeclinedError("the run now has other data; join again to see it")
 
     def open_base(self, scheme: Scheme) -> BaseCopy:
         """Returns the site's copy of any pretrained model, to be compared."""

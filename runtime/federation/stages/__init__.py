@@ -9,6 +9,7 @@ Start reading at `spec.py`. Both ends derive the following from it:
 
 1. The sites with data (`readers.py`) describe it, and all plan with that description
    (`batches.py`). It includes how many examples are evaluated (`budget.py`).
+   Under `--change`, they describe it again (`new_data.py`).
 2. Each step and evaluation calls for certain messages (`message_schedule.py`), and for
    exchanges among the replicas of a stage (`exchanges.py`). Both ends refuse all else.
 3. Each site checks that its stage fits (`capacity.py`), and agrees to what will leave

@@ -1,7 +1,7 @@
 """Describes the data of a pipeline, so that all machines plan the same run for it.
 
 Each site that has data describes it, and the coordinator merges that into the run's
-*description*, which never changes. Beside the counts and shapes of a summary, it has:
+*description*. Beside the counts and shapes of a summary, it has:
 
     separator   the token that ends a document, or None
     named       the first row and the number of rows of each held-out text with a name
@@ -10,7 +10,8 @@ Each site that has data describes it, and the coordinator merges that into the r
     encoding    a digest of the tokenizer and of the names of the classes
     evaluated   how many held-out examples are evaluated, or None until it is planned
 
-A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples.
+A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples. The
+description changes only under `--change`, and then also has `FIRST_STEP`.
 """
 
 import hashlib
@@ -33,6 +34,7 @@ from diamond.runtime.data.sites import summaries
 from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.spec.summaries import make_stand_in
+from diamond.runtime.storage.sites import FIRST_STEP
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 # These limits bound the memory that site 0 can make the others use. They apply to a
@@ -113,7 +115,13 @@ def is_described(
     if len(files := description.get("files", ())) > 1:
         is_same = own.get("files") == files[replica : replica + 1]
         return is_same and is_compatible(own, description)
-    return all(own.get(k) == x for k, x in description.items() if k != "evaluated")
+    keys = description.keys() - {"evaluated", FIRST_STEP}
+    return all(own.get(key) == description[key] for key in keys)
+
+
+def is_same_data(old: DataDescription, new: DataDescription) -> bool:
+    """Returns whether a run has kept its data from one description to another."""
+    return all(old.get(key) == new.get(key) for key in ("files", FIRST_STEP))
 
 
 def check_description(value: Any) -> None:
@@ -123,7 +131,9 @@ def check_description(value: Any) -> None:
     """
     try:
         newer = _NEWER_KEYS if "files" in value else ()
-        summaries.check_summary(value, ("separator", "named", *newer))
+        optional = [FIRST_STEP] if FIRST_STEP in value else []
+        summaries.check_summary(value, ("separator", "named", *newer, *optional))
+        check_count(value.get(FIRST_STEP, 0))
         [(_, num_held_out, _)] = value["counts"]
         [batch_size] = {shape[0] for _, shape in value["shapes"].values()}
         # Packed chats are separated by a negative number, which is no token.

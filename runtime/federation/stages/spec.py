@@ -21,6 +21,7 @@ from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.task import resize_batch
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary.phases import DataLength
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.stages.job import StageJob
@@ -29,6 +30,7 @@ from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.checkpoints import identity, leaves
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.old_formats import CURRENT
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.federation.spec.run_spec import RunSpec, sketch_arrays
@@ -41,9 +43,10 @@ from diamond.runtime.federation.stages.message_schedule import (
     MessageSchedule,
     plan_messages,
 )
+from diamond.runtime.federation.stages.new_data import begin_epoch_at, count_epochs_from
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD
+from diamond.runtime.storage.sites import BLOCKS_FIELD, FIRST_STEP
 from diamond.runtime.training.schedule import crosses_multiple
 
 NamedLayouts = dict[str, tuple[str, tuple[int, ...]]]
@@ -90,12 +93,17 @@ def plan_stages(
         precision=scheme.train.precision,
         force_virtual=is_traced,
     )
+    first_step = description.get(FIRST_STEP, 0)
+    if first_step and own is not None:
+        own = begin_epoch_at(first_step, own, options.get("rules", CURRENT).place)
     data = batches.open_planned_data(scheme, description, own)
+    hosted = hosted._replace(scheme=count_epochs_from(first_step, scheme, data))
     # One replica's files do not tell the length of an epoch, or all classes.
     has_files = has_private_files(scheme)
     options["user_data"] = data if own is None or has_files else own
     options |= {"force_virtual": is_traced, "note": note, "may_lack_shards": True}
     session = open_joined_session(hosted, root, **options)
+    session = replace(session, counts_epochs=isinstance(scheme.train.steps, DataLength))
     if has_files:
         # The description keeps the files of replicas that a new cut has left out.
         sizes = tuple(x for x, _ in description["files"][: hosted.num_replicas])

@@ -12,6 +12,7 @@ from pathlib import Path
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
+from diamond.runtime.federation.messages.protocol import SUMMARY
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.site_store import HISTORY
 from diamond.runtime.storage.run_layout import (
@@ -19,6 +20,7 @@ from diamond.runtime.storage.run_layout import (
     format_step_name,
     split_checkpoint,
 )
+from diamond.runtime.storage.sites import FIRST_STEP
 
 _WITHOUT_IT = (
     "A site that has a whole replica and was away at that step can omit --branch-from, "
@@ -61,6 +63,8 @@ def branch_record(record: Record, checkpoint: Path, run_dir: Path) -> Record:
         x if x["step"] is not None and x["step"] < step else x | {"step": None}
         for x in origin.changes
     ]
+    if origin.data_step > step:  # The same holds for the data of a pipeline.
+        origin.gathered[SUMMARY][0][FIRST_STEP] = step
     return replace(
         origin,
         run=record.run,

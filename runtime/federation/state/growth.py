@@ -10,18 +10,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Epochs, Scheme
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.checkpoints import compatibility, identity
+from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.data.place import Place, parse_sizes
 from diamond.runtime.data.sites.summaries import combine
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.changes import ADDED, must_restart
-from diamond.runtime.federation.state.cuts import recut_meta
+from diamond.runtime.federation.state.cuts import find_blocks, recut_meta
 from diamond.runtime.federation.state.record import FormerSettings, Record
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.training.saving.fit import check_former_optimizer
@@ -43,6 +44,8 @@ _CHANGEABLE = re.compile(
 )
 # So have these values. Masks also rest on keys that were made for one exchange.
 _FIXED_VALUE = re.compile(r"masked = true|weights = balanced")
+# Stages may also change these settings of `data`, which only choose the examples.
+_SOURCES = ("file", "files", "sources", "held_out")
 
 
 def plan_served_start(
@@ -60,11 +63,21 @@ def plan_served_start(
     saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
     if not spec.session.regime.has_gradients:  # Sums would not add up across a change.
         compatibility.check_identity(saved, spec.meta | {"way_out": WAY_OUT})
-    check_changes(saved, spec.meta, WAY_OUT)
+    has_other_data = record.data_step > 0
+    check_changes(saved, spec.meta, WAY_OUT, may_have_other_data=has_other_data)
+    contents = {meta["fields"].get(CONTENTS_KEY) for meta in (saved, spec.meta)}
+    if has_other_data and len(contents) > 1 and not may_change:
+        raise SetupError(
+            f"the run has got other data since step {step:,} was saved: accept the "
+            "change with --change"
+        )
     schedule = replace(make_schedule(scheme.train), may_change=may_change)
     problem = ""
     if record.sizes and spec.session.counts_epochs:
         place = Place(parse_sizes(record.sizes))
+        written = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+        if isinstance(written.train.steps, Epochs):
+            place = place.since(record.data_step)
         size = spec.session.step_examples
         extra = place.row_offset * size // place.sizes[-1].rows
         problem = find_length_problem(step, step * size + extra, size, spec.num_steps)
@@ -87,15 +100,27 @@ def plan_served_start(
     return start
 
 
-def check_changes(saved: identity.Meta, current: identity.Meta, way_out: str) -> None:
+def check_changes(
+    saved: identity.Meta,
+    current: identity.Meta,
+    way_out: str,
+    *,
+    may_have_other_data: bool = False,
+) -> None:
     """Raises `SetupError` if a served run differs in more than `--change` may alter."""
     old = saved.get("fields", {})
     new = current["fields"]
     free = {x for x in old | new if _CHANGEABLE.match(x) and old.get(x) != new.get(x)}
     if "scheme" in saved and old.get("data") != new.get("data"):
         before, now = (identity.read_saved_scheme(x, Path()) for x in (saved, current))
+        if find_blocks(current) and type(before.data) is type(now.data):
+            data = cast(Any, before.data)
+            sources = {x: getattr(now.data, x) for x in _SOURCES if hasattr(data, x)}
+            before = replace(before, data=replace(data, **sources))
         if may_change_batch(now) and _copy_batch(before, now).data == now.data:
             free.add("data")
+    if may_have_other_data:
+        free |= {name for name in old | new if CONTENTS_KEY in name}
     if any(_FIXED_VALUE.search(f"{old.get(x)} {new.get(x)}") for x in free):
         free = set()
     fields = {k: x for k, x in old.items() if k not in free}

@@ -18,7 +18,7 @@ from diamond.runtime.actors.messages import from_json
 from diamond.runtime.data.place import BatchSize
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
-from diamond.runtime.federation.messages.protocol import TrainingStart
+from diamond.runtime.federation.messages.protocol import SUMMARY, TrainingStart
 from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.timeline import (
     MAX_STARTS,
@@ -27,6 +27,7 @@ from diamond.runtime.federation.state.timeline import (
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
 from diamond.runtime.storage.sites import (
+    FIRST_STEP,
     MAX_RECORD_BYTES,
     RECORD_FILE,
     VERSION,
@@ -156,6 +157,12 @@ class Record:
     def changed_step(self) -> int:
         """The last step that was trained before the latest `--change`, or 0."""
         return max((settings.last_step for settings in self.former), default=0)
+
+    @property
+    def data_step(self) -> int:
+        """The step from which the stages of a pipeline have had their present data."""
+        [description, *_] = self.gathered.get(SUMMARY) or [None]
+        return int((description or {}).get(FIRST_STEP, 0))
 
     @property
     def has_stages(self) -> bool:

@@ -152,12 +152,19 @@ class SiteStore:
             is_accepted = may_have_other_data or is_untrained(self.checkpoints)
             # A stage without data may get some, when its run gains a `quorum`.
             is_accepted |= STAGE in saved and not any(CONTENTS_KEY in x for x in fields)
-            if is_changed and is_accepted:
+            # Other data is a change of settings for stages, which all record alike.
+            if (
+                is_changed
+                and is_accepted
+                and not (may_have_other_data and STAGE in saved)
+            ):
                 saved = saved | {"fields": updated}
             way_out = WAY_OUT
             if is_changed and has_private_files(self._scheme):
                 way_out = "have the coordinator serve with more `steps` or --refit"
-            check_changes(saved, store.meta, way_out)
+            check_changes(
+                saved, store.meta, way_out, may_have_other_data=may_have_other_data
+            )
             changes = compatibility.check_identity(saved, store.meta, may_change=True)
             if is_changed and is_accepted:
                 store.forget_checksums()

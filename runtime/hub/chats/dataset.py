@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.dsl.check.pretrained_files import find_gguf
+from diamond.dsl.check.pretrained_files import find_other_format
 from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, _IGNORED, get_variables
 from diamond.dsl.vocabulary.hub.imported import MAX_FILE_BYTES
@@ -33,7 +33,7 @@ from diamond.runtime.data.patterns import drop_side_files
 from diamond.runtime.data.sampling import Integers, make_permutation, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.files import Reading
-from diamond.runtime.hub.chats.template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
+from diamond.runtime.hub.chats.template import CHATML, FILES, FOR_TOOLS, PLAIN, TEMPLATE
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.hub.imported.folder import find_folder
 from diamond.runtime.storage.caches.seals import make_cache_key
@@ -131,10 +131,10 @@ def read_model_files(
     with as_data_error("the model's files cannot be read"):
         files = {name: x.read_bytes() for name, x in paths.items() if x.is_file()}
         if name := config.template:
-            text = PLAIN if name == "plain" else find_file(root, name).read_bytes()
+            text = _read_template(root, name)
             files |= dict.fromkeys({FOR_TOOLS} & {*files} | {TEMPLATE}, text)
     if "tokenizer.json" not in files:
-        if base and (problem := find_gguf(root / base)):
+        if base and (problem := find_other_format(root / base)):
             raise DataError(f"`{base}` {problem}")
         fix = (
             f"download the model's tokenizer to `{base}`"
@@ -142,7 +142,20 @@ def read_model_files(
             else "set `pretrained`"
         )
         raise DataError(f"`chats` needs a `tokenizer.json`: {fix}, or set `tokenizer`")
+    if files.get(TEMPLATE) is CHATML and b'"<|im_end|>"' not in files["tokenizer.json"]:
+        raise DataError(
+            "`chatml` ends an answer with <|im_end|>, which is no token of this model, "
+            "so it would never stop: use `template = plain`, or a `tokenizer` with it"
+        )
     return files
+
+
+def _read_template(root: Path, name: str) -> bytes:
+    if name == "plain":
+        return PLAIN
+    if name == "chatml" and not (root / name).is_file():
+        return CHATML
+    return find_file(root, name).read_bytes()
 
 
 def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:

@@ -92,14 +92,19 @@ def warn_of_untrained_end(
         return
     # LoRA's default leaves out the head of the built-in model, but not that of another.
     targets = (train.adapt.targets or ["*"] * bool(folder)) if train.adapt else ()
-    if "head" in paths[0] and is_target(f"{paths[0].rpartition('/')[0]}/", targets):
+    tokens = train.adapt.tokens if train.adapt else ()
+    if (
+        "head" in paths[0]
+        and not tokens
+        and is_target(f"{paths[0].rpartition('/')[0]}/", targets)
+    ):
         return
     matrix, added = tensors[names[0]], _read_added_tokens(files)
     end = find_turn_end(files, get_variables(scheme.data))
     # The rows of a matrix that is absent or made of several are not looked at.
     size = 0 if isinstance(matrix, AbsentTensor | LazyStack) else matrix.shape[0]
     # A token beyond the matrix is new, and `pretrained/start.py` has it trained.
-    if end is None or end >= size:
+    if end is None or end >= size or end in tokens:
         return
     # Few rows are read, since the matrix of a large model has a gigabyte.
     sample = matrix[:: size // NUM_SAMPLED_ROWS + 1].astype(np.float32)
@@ -108,10 +113,12 @@ def warn_of_untrained_end(
     row = matrix[end].astype(np.float32)
     distance = np.linalg.norm([row, *(x - row for x in rows)], axis=1).min()
     if distance < MAX_DISTANCE * np.median(np.linalg.norm(sample, axis=1)):
+        setting = f"`groups = [group(paths = {json.dumps(paths)})]`"
+        if train.adapt:
+            setting = f"`tokens = {[*tokens, end]}` in `lora`"
         warning = as_warning(
             f"answers end with {added[end][0]!r}, which `{source}` has never learned "
             "to write, and the output layer is frozen, so the model may not stop: "
-            f"train it with `groups = [group(paths = {json.dumps(paths)})]`, or use "
-            "the model's variant for chat"
+            f"train it with {setting}, or use the model's variant for chat"
         )
         options.log(warning)

@@ -27,6 +27,10 @@ FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
 PLAIN = b"""{{ bos_token }}{% for m in messages %}{{ m.role | capitalize }}:
 {{ m.content }}{{ eos_token if m.role == 'assistant' }}
 {% endfor %}{{ 'Assistant:\n' if add_generation_prompt }}"""
+CHATML = b"""{{ bos_token if bos_token != '<|im_start|>' }}\
+{% for m in messages %}<|im_start|>{{ m.role }}
+{{ m.content }}<|im_end|>
+{% endfor %}{{ '<|im_start|>assistant\n' if add_generation_prompt }}"""
 JSON_ERRORS = ValueError, TypeError, KeyError, RecursionError
 
 

@@ -30,6 +30,7 @@ from diamond.runtime.hub.imported.download import Download, open_weights
 from diamond.runtime.hub.imported.folder import list_model_files, read_file, read_folder
 from diamond.runtime.hub.imported.layout import read_layout
 from diamond.runtime.hub.imported.model import ImportedModel
+from diamond.runtime.hub.pretrained.adapter_start import start_adapters
 from diamond.runtime.hub.pretrained.start import read_pretrained, start_from_weights
 from diamond.runtime.weights.lazy import Weights
 from diamond.runtime.weights.safetensors import read_tensors
@@ -59,8 +60,9 @@ def start_model(
     # `spare`, which the loader ignores.
     spare = {name for name, spec in specs.items() if spec.value is not None}
     spare.update(*(spec.aliases for spec in specs.values()))
+    adapt = functools.partial(start_adapters, scheme, options, specs)
     if not isinstance(model, ImportedModel):
-        return start_from_weights(task, scheme, options, spare)
+        return start_from_weights(task, scheme, options, spare, adapt=adapt)
     path, layout = options.root / model.folder, model.layout
     initial = open_weights(path, options.root, options.log)
 
@@ -68,11 +70,15 @@ def start_model(
         return layout.rename(read_pretrained(root, name), specs)
 
     if scheme.train.pretrained:
-        return start_from_weights(task, scheme, options, spare, initial, read_other)
+        return start_from_weights(
+            task, scheme, options, spare, initial, read_other, adapt
+        )
     if not (options.may_lack_shards or options.lacks_weights):
         Download(path, layout).require(layout.list_files(specs))
     scheme = replace(scheme, train=Train(pretrained=model.folder))
-    return start_from_weights(task, scheme, options, spare, initial, lambda *_: initial)
+    return start_from_weights(
+        task, scheme, options, spare, initial, lambda *_: initial, adapt
+    )
 
 
 def read_graph(folder: Path) -> GraphModel:

@@ -49,6 +49,9 @@ from diamond.runtime.weights.safetensors import Tensors, stream_tensors
 
 # Some checkpoints have redundant tensors: causal masks and rotary frequencies.
 IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
+PEFT_PREFIX = "base_model.model."
+# Despite its name, such a tensor of `peft` has the rows themselves.
+ROWS_SUFFIX = ".token_adapter.trainable_tokens_delta"
 HEAD = "lm_head.weight"
 # Matrices are compared this many rows at a time, which bounds the memory.
 COMPARED_ROWS = 1024
@@ -108,7 +111,8 @@ def from_hugging_face(
         if (directory / ADAPTER_CONFIG).exists():
             raise ValueError(
                 f"`transformers` would add the adapter of `{ADAPTER_CONFIG}` to these "
-                "weights: merge it into them, or move it out of the directory"
+                "weights: move it to a folder of its own, and name that as `start` of "
+                "`lora`"
             )
     params = {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
     return params | {name: AbsentTensor(name, params[name].shape) for name in absent}
@@ -363,6 +367,9 @@ def write_adapter(
     directory: Path,
     base: Any,
     notes: Mapping[str, str] | None = None,
+    *,
+    extras: Mapping[str, Any] = {},
+    files: Mapping[str, bytes] = {},
 ) -> None:
     """Writes a transformer's LoRA adapters in the format of the `peft` library.
 
@@ -370,8 +377,10 @@ def write_adapter(
         scheme: Training configuration, with `train.adapt` set.
         tensors: The adapters, and any other parameters, by Diamond name.
         directory: Output directory, created if necessary.
-        base: The absolute path of the base model, if the run has recorded it.
+        base: The absolute path of the base model, if this machine has its weights.
         notes: Further entries for the metadata of the weights.
+        extras: Whole layers and rows of tokens, by their names in `peft`.
+        files: Further files to write, such as the tokenizer's, by name.
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None
@@ -387,11 +396,12 @@ def write_adapter(
         modules.add(module if keeps_path else module.split(".")[-1])
     config = {
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base or scheme.train.pretrained,
+        "base_model_name_or_path": base,
         "target_modules": sorted(modules),
         "fan_in_fan_out": model.positions == "learned",
     }
-    write_peft(directory, adapter, hf_tensors, config | name_hub_base(scheme), notes)
+    config |= name_hub_base(scheme)
+    write_peft(directory, adapter, {**hf_tensors, **extras}, config, notes, files)
 
 
 def convert_adapters(model: Transformer, adapter: Lora, tensors: Tensors) -> Tensors:
@@ -424,8 +434,23 @@ def name_hub_base(scheme: Scheme) -> dict[str, str]:
     return {}
 
 
-def write_peft(to: Path, lora: Lora, tensors: Tensors, config: Any, notes: Any) -> None:
+def write_peft(
+    to: Path,
+    lora: Lora,
+    tensors: Tensors,
+    config: Any,
+    notes: Any,
+    files: Mapping[str, bytes],
+) -> None:
     """Writes tensors that have `peft`'s names, and completes their `config`."""
-    common = {"peft_type": "LORA", "r": lora.rank, "lora_alpha": lora.alpha}
-    files = {ADAPTER_CONFIG: format_json(common | config | {"inference_mode": True})}
+    config = {"peft_type": "LORA", "r": lora.rank, "lora_alpha": lora.alpha} | config
+    others = [x.removeprefix(PEFT_PREFIX) for x in tensors if ".lora_" not in x]
+    if whole := {x.rpartition(".")[0] for x in others if not x.endswith(ROWS_SUFFIX)}:
+        config["modules_to_save"] = sorted(whole)
+    # `peft` refuses a path that the model lacks, and a last name suits any wrapper.
+    if tables := [x.split(".")[-3] for x in others if x.endswith(ROWS_SUFFIX)]:
+        config["trainable_token_indices"] = dict.fromkeys(tables, lora.tokens)
+    if lora.dropout:
+        config["lora_dropout"] = lora.dropout
+    files = {ADAPTER_CONFIG: format_json(config | {"inference_mode": True}), **files}
     write_files(to, ADAPTER_FILE, tensors, files, notes)

@@ -87,7 +87,8 @@ def _lacks_own_files(chats: Chats, options: ReadOptions) -> bool:
 
     Only a stage with data and the coordinator need those, and have read them by now.
     """
-    names = [x for x in (chats.tokenizer, chats.template) if x and x != "plain"]
+    template = None if chats.template in ("plain", "chatml") else chats.template
+    names = filter(None, (chats.tokenizer, template))
     is_complete = all((options.root / name).exists() for name in names)
     return options.may_lack_shards and not is_complete
 

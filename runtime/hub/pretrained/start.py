@@ -8,6 +8,7 @@ import contextlib
 import json
 from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,7 @@ from diamond.runtime.failures import (
     as_data_error,
     truncate_lines,
 )
+from diamond.runtime.hub.pretrained.adapter_start import start_adapters
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.hub.pretrained.rounding import warn_of_erased_tuning
@@ -55,12 +57,15 @@ from diamond.runtime.weights.lazy import (
     AbsentTensor,
     LazyStack,
     LazyTensor,
+    Weights,
 )
 from diamond.runtime.weights.quantize import pack_lazily
 from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
 _KEEP_ADVICE = "to avoid that at 16 bits a value, write `base = bf16`"
+# This is `start_adapters`, with all arguments but the last two.
+AdapterStart = Callable[[Mapping[str, Slot], Weights], Weights]
 
 
 def start_from_weights(
@@ -70,6 +75,7 @@ def start_from_weights(
     spare: Container[str] = (),
     initial: Mapping[str, LazyTensor] | None = None,
     read: Callable[[Path, str], Tensors] | None = None,
+    adapt: AdapterStart | None = None,
 ) -> Task:
     """Makes a task start from `scheme.train.pretrained`, if that is set.
 
@@ -85,6 +91,7 @@ def start_from_weights(
         initial: Initial values for the parameters that are not loaded, for a model that
             has no initializers.
         read: Takes the place of `read_pretrained`, and also deals with missing files.
+        adapt: Gives the adapters of a PyTorch model their first values.
 
     Raises:
         DataError: If the files are unreadable.
@@ -96,6 +103,7 @@ def start_from_weights(
     if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
     path, note = options.root / name, options.log
+    adapt = adapt or partial(start_adapters, scheme, options, {})
     absent = list_absent(scheme, options)
     if options.lacks_weights and not read:
         tensors = _make_zero_tensors(path)
@@ -113,7 +121,9 @@ def start_from_weights(
                 f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
                 "or download the complete directory"
             )
-        return _replace_initial_values(task, tensors, scheme.train, note, initial)
+        return _replace_initial_values(
+            task, tensors, scheme.train, note, initial, adapt=adapt
+        )
     if scheme.model.boundary is not None:  # `check` says this of a scheme in a file.
         raise InvalidSchemeError(
             f"`{name}` is a Hugging Face model, which has no `bottleneck`: remove "
@@ -137,7 +147,9 @@ def start_from_weights(
     if more := {x for fused in layers if fused & targets for x in fused - targets}:
         names = format_names(sorted(more))
         note(f"`lora` also adapts what shares a matrix with its `targets`: {names}")
-    return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
+    return _replace_initial_values(
+        task, converted, scheme.train, note, adapt=adapt, may_grow=True
+    )
 
 
 def list_absent(scheme: Scheme, options: ReadOptions) -> set[str]:
@@ -229,12 +241,14 @@ def _replace_initial_values(
     note: LogFn,
     initial: Mapping[str, LazyTensor] | None = None,
     *,
+    adapt: AdapterStart,
     may_grow: bool = False,
 ) -> Task:
     """Returns a task whose `init` and `load_weights` load the given tensors."""
+    all_slots = find_slots(task, trace_model_state(task))
     slots = {
         name: slot
-        for name, slot in find_slots(task, trace_model_state(task)).items()
+        for name, slot in all_slots.items()
         # LoRA adapters are optional, and keep their initial values if absent.
         if name in tensors or not is_adapter_param(name)
     }
@@ -264,6 +278,7 @@ def _replace_initial_values(
     if random:
         note(f"initialized anew, and not from `{source}`: {format_names(random)}")
     tensors = {**tensors, **kept}
+    adapters = adapt(all_slots, tensors)
     formats = {name: _list_formats(x) for name, x in tensors.items()}
     floats = {name: tensors[name] for name in slots if formats[name] == {"floats"}}
     warn_of_erased_tuning(floats, task.packings, source, note)
@@ -278,7 +293,8 @@ def _replace_initial_values(
     if rounded and any(x - {"floats"} for x in formats.values()):
         fact = f"`lora` rounds {format_names(rounded, 3)}, which `{source}` stores"
         note(as_warning(f"{fact} in another form than `base`: {_KEEP_ADVICE}"))
-    return fill_slots(task, slots, tensors, note)
+    slots |= {name: all_slots[name] for name in adapters}
+    return fill_slots(task, slots, tensors | adapters, note)
 
 
 def _list_formats(x: LazyTensor) -> set[str | None]:
@@ -296,10 +312,14 @@ def add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, A
     """
     dims = {k: dim for dim, k in enumerate(("embed", "head.kernel")) if k in tensors}
     paths = [name.replace(".", "/") for name in dims]
-    if train.adapt and not all(find_group(train, path).paths for path in paths):
+    added = {tensors["embed"].shape[0] + offset for offset in range(count)}
+    has_groups = all(find_group(train, path).paths for path in paths)
+    if train.adapt and not (has_groups or added.issubset(train.adapt.tokens)):
         raise InvalidSchemeError(
-            "`lora` would leave the added tokens untrained: add `groups = [group(paths "
-            f"= {json.dumps(paths)})]`, with `frozen = true` if they are only padding"
+            "`lora` would leave the added tokens untrained: write `tokens = "
+            f"{sorted(added.union(train.adapt.tokens))}` in it, or if they are only "
+            f"padding, add `groups = [group(paths = {json.dumps(paths)}, "
+            "frozen = true)]`"
         )
     for name, dim in dims.items():
         if isinstance(tensors[name], AbsentTensor):

@@ -8,7 +8,7 @@ therefore confirms later that the place suits the checkpoint from which the run 
 import contextlib
 from pathlib import Path
 
-from diamond.dsl.vocabulary import Scheme, Text
+from diamond.dsl.vocabulary import Chats, Scheme, Text
 from diamond.dsl.vocabulary.queries.roles import count_sites, get_partition
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
@@ -77,11 +77,12 @@ def describe_place(place: Place, data: Fingerprint, step: int, meta: Meta) -> Me
 
 
 def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:
-    """Warns after a change of text if the checkpoint lacks its sources' places.
+    """Warns after a change of data if the checkpoint lacks its sources' places.
 
-    It does under `partition = files`, and if an earlier release has written it.
+    It does for chats, in a served run, under `partition = files`, and if an earlier
+    release has written it.
     """
-    if not (isinstance(old.data, Text) and isinstance(new.data, Text)):
+    if not (isinstance(old.data, Text | Chats) and isinstance(new.data, Text | Chats)):
         return
     has_fraction = isinstance(new.data.held_out, float) and new.data.held_out > 0
     if has_fraction and not saved.get(PLACE, {}).get("sources"):

@@ -193,7 +193,7 @@ def test_a_new_head_beside_adapters_reaches_every_result(load, tmp_path, capsys)
         program = diamond.compile(scheme, model=Own, root=tmp_path)
     restored = program.model(diamond.restore(program, out))
     np.testing.assert_allclose(restored(X), logits, atol=1e-5)
-    with pytest.raises(InvalidSchemeError, match="trained whole"):
+    with pytest.raises(InvalidSchemeError, match="safetensors file"):
         diamond.export(out, tmp_path / "peft", adapter=True)
     for adapter in (False, True):
         diamond.export(

@@ -43,7 +43,8 @@ def test_added_tokens_are_learned_under_lora_by_its_advice(run, tmp_path):
     train = "adapt = lora(alpha = 0.01); steps = 40; optimizer = adam(lr = 0.03)"
     with pytest.raises(InvalidSchemeError, match="added tokens untrained") as error:
         run(TEXT, train)
-    run(TEXT, train + ";" + re.search("`(groups.*?)`", str(error.value))[1])
+    tokens = re.search("`(tokens.*?)`", str(error.value))[1]
+    run(TEXT, train.replace("alpha = 0.01", f"alpha = 0.01, {tokens}"))
     assert diamond.sample(tmp_path / "run", "c", 3, temperature=0) == "c sky d ?"
     diamond.export(tmp_path / "run", tmp_path / "out")
     assert json.loads((tmp_path / "out/config.json").read_text())["vocab_size"] == 12

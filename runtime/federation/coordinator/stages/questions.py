@@ -1,18 +1,22 @@
 """Receives the sites of a pipeline, of which only the readers have data to describe.
 
 The other sites send a summary without a value. The answer, which is the same for all,
-has the run's description of the data, and then None for each other site.
+has the run's description of the data, and then None for each other site. Under
+`--change`, a run with checkpoints asks again, and may so get other data.
 """
 
+import time
 from typing import Any
 
-from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
 from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.batches import DataDescription
 from diamond.runtime.federation.state import changes
+from diamond.runtime.storage.sites import FIRST_STEP
 
 
 class StageQuestions(Questions):
@@ -21,10 +25,14 @@ class StageQuestions(Questions):
     may_ask_for_scans = False  # The readers must encode their examples alike already.
 
     @property
-    def _readers(self) -> range:
+    def _hosted(self) -> HostedPipeline:
         hosted = find_hosted_pipeline(self._scheme)
         assert hosted is not None
-        return hosted.readers
+        return hosted
+
+    @property
+    def _readers(self) -> range:
+        return self._hosted.readers
 
     @property
     def _sources(self) -> range:
@@ -41,13 +49,24 @@ class StageQuestions(Questions):
         batches.check_description(value)
         if len(self._sources) > 1 and "files" not in value:
             raise ValueError("sent no digest of its data")
-        [settled, *_] = self._answers.get(kind, [value])
+        if FIRST_STEP in value:
+            raise ValueError("sent a malformed description of the data")
+        [settled, *_] = self._record.gathered.get(kind, [value])
         if batches.is_described(value, settled, self._readers.index(connection.site)):
+            return
+        if not self.are_settled:
+            has_new_class = (value["classes"] or 0) > (settled["classes"] or 0)
+            if has_new_class or not batches.is_compatible(value, settled):
+                raise ValueError(
+                    "has data with another tokenizer, template, shape or class than "
+                    "the run began with: restore that, or have the coordinator start "
+                    "anew in another directory with --out"
+                )
             return
         if self._record.saved:
             raise ValueError(
                 "has other data than the run began with: restore it, or have the "
-                "coordinator start anew in another directory with --out"
+                "coordinator serve again with --change to go on with this data"
             )
         if connection.site and (reason := self._find_misfit(value, settled)):
             raise ValueError(reason)
@@ -87,10 +106,34 @@ class StageQuestions(Questions):
                 self.withdraw(connection)
                 connection.awaits = None
                 self._drop(connection, reason)
+        if kind in self._record.gathered:
+            return self._close_again(kind)
         if any(site not in values for site in self._sources):
             return False
         merged = batches.merge_descriptions([values[x] for x in self._sources])
         self._answers[kind] = [merged, *[None] * (self._num_sites - 1)]
         self._record.gathered = self._answers
         self._save_record()
+        return True
+
+    def _close_again(self, kind: str) -> bool:
+        """Settles whether a run with checkpoints goes on with other data."""
+        values = self._values[kind]
+        [description, *others] = self._record.gathered[kind]
+        if any(site not in values for site in self._sources):
+            # Under a quorum, a reader may be gone for good. The data then stays.
+            if not (values and self._hosted.quorum):
+                return False
+            now = time.monotonic()
+            if now < self._deadlines.setdefault(kind, now + STARTUP_GRACE_SECONDS):
+                return False
+        elif not all(
+            batches.is_described(values[site], description, replica)
+            for replica, site in enumerate(self._sources)
+        ):
+            description = batches.merge_descriptions([values[x] for x in self._sources])
+            description = description | {FIRST_STEP: self._record.saved_step}
+        self._answers[kind] = [description, *others]
+        # The record is saved only once the run has been planned for this data.
+        self._record.gathered = self._answers
         return True

@@ -48,6 +48,7 @@ from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
 from diamond.runtime.federation.state.results import is_sound
 from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.storage.run_layout import DISCLOSURES, STAGE
+from diamond.runtime.storage.sites import FIRST_STEP
 
 
 def _open_spec(
@@ -83,6 +84,7 @@ def _open_spec(
         return spec
 
     def plan_and_agree(description: DataDescription) -> PipelineSpec:
+        state.check_data(description)
         spec = plan(description)
         warn_at_site(spec, site, note)
         check_room(spec, spec.grid.locate(site).stage, note)
@@ -126,6 +128,8 @@ def _open_spec(
     assumed = state.offer.description
     if not (assumed and is_described(own.description, _check(assumed), replica)):
         assumed = own.assume_alike(hosted)
+        if state.offer.asks_for_data:
+            assumed = assumed | {FIRST_STEP: state.offer.saved_step or 0}
     spec = plan_and_agree(assumed)
     # If the run has no digests, the user has not agreed to send any.
     told = {key: x for key, x in own.description.items() if key in assumed}
@@ -186,7 +190,11 @@ class StageSite:
         self.max_bytes = max(posted, spec.count_result_bytes(self._stage))
         self.max_bytes = max(self.max_bytes, MAX_PIECE_BYTES)
         state.prepare_checkpoints(self._store.discard)
-        state.open_log(hosted.scheme, spec.num_steps, self._store.recover())
+        state.description = spec.description
+        start = self._store.recover(may_have_other_data=FIRST_STEP in spec.description)
+        if start.changes:  # Other data extends a run, even under the same scheme.
+            state.keep_result(None)
+        state.open_log(hosted.scheme, spec.num_steps, start)
         if self.spec.num_replicas > 1:
             place = self.spec.job.hosted.label(self._site)
             self._progress.note(f"this site is {place}")

@@ -26,6 +26,7 @@ LORA = "adapt = lora(rank = 1)"
         ("zero", 'groups = [group(paths = ["head/*"], frozen = true)]', True),
         ("own", LORA, False),
         ("twin", "", False),
+        ("twin", "adapt = lora(tokens = [2])", False),
         ("twin", f'{LORA}; groups = [group(paths = ["head/kernel", "embed"])]', False),
         ("twin", 'adapt = lora(targets = ["head"])', False),
     ],
@@ -42,6 +43,7 @@ def test_an_untrained_end_token_that_is_frozen_is_named(tmp_path, row, train, is
     scheme = diamond.load(tmp_path / "a.diamond")
     describe_pretrained(scheme, ReadOptions(tmp_path, log=notes.append), None)
     advice = 'group(paths = ["head/kernel", "embed"])'
+    advice = "`tokens = [2]` in `lora`" if train == LORA else advice
     assert [("'<end>'" in x, advice in x) for x in notes] == [(True, True)] * is_told
 
 
@@ -68,8 +70,8 @@ def test_export_and_sample_use_the_run_s_template_and_variables(tmp_path, capsys
     settings = tune(tmp_path, "transformer { context = 8 }", data, train)
     assert settings["eos_token_id"] == [7, END]
     assert re.search("`lora` also adapts .*k_proj", capsys.readouterr().err)
-    with pytest.warns(UserWarning, match="trained with another `template`"):
-        diamond.export(tmp_path / "run", tmp_path / "peft", adapter=True)
+    diamond.export(tmp_path / "run", tmp_path / "peft", adapter=True)
+    assert "no end" in (tmp_path / "peft/chat_template.jinja").read_text()
     config = json.loads((tmp_path / "peft/adapter_config.json").read_text())
     assert {x[-6:] for x in config["target_modules"]} == {"q_proj", "k_proj", "v_proj"}
     conversation = Conversation(tmp_path / "run", None, print)
