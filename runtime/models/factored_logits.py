@@ -9,9 +9,9 @@ Einsum letters are b: examples, t: tokens, e: width and v: vocabulary.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import jax
 import jax.numpy as jnp
@@ -19,7 +19,11 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import SymbolicZero, custom_vjp
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.online_softmax import einsum
+from diamond.compiler.parallelism.layers.online_softmax import (
+    apply_cap,
+    apply_cap_vjp,
+    einsum,
+)
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 from diamond.compiler.parallelism.layers.token_blocks import (
     choose_block_size,
@@ -57,6 +61,7 @@ class FactoredLogits:
         features: Inputs of the head, `[examples, tokens, width]`.
         kernel: `[width, vocab]`, or a tied embedding `[vocab, width]`.
         vocab_dim: The dim of `kernel` that is the vocabulary.
+        cap: If set, each logit z becomes `cap * tanh(z / cap)`.
 
     Example:
         >>> logits = FactoredLogits(jnp.ones((1, 2, 3)), jnp.ones((3, 5)), vocab_dim=1)
@@ -67,6 +72,7 @@ class FactoredLogits:
     features: jax.Array
     kernel: jax.Array
     vocab_dim: int
+    cap: float | None = field(default=None, kw_only=True)
     ndim = 3
 
     @property
@@ -80,7 +86,7 @@ class FactoredLogits:
         size = choose_block_size(num_tokens)
         x, targets = (pad_to_blocks(a, size, 1) for a in (self.features, targets))
         subscripts = "ev" if self.vocab_dim else "ve"
-        sums = _reduce_blocks(size, subscripts, x, self.kernel, targets)
+        sums = _reduce_blocks(size, subscripts, self.cap, x, self.kernel, targets)
         return LogitSums(*(a[:, :num_tokens] for a in sums))
 
 
@@ -93,6 +99,7 @@ class FrozenLogits(FactoredLogits):
 
     def reduce(self, targets: jax.Array) -> LogitSums:
         """Reduces the logits of each token that has a class in `[examples, tokens]`."""
+        assert self.cap is None
         x = self.features.reshape(targets.size, -1)
         inputs, kernel = jax.lax.stop_gradient((x, self.kernel))
         subscripts = "ev" if self.vocab_dim else "ve"
@@ -200,20 +207,38 @@ class TargetLogits:
 Logits = jax.Array | FactoredLogits
 
 
-@partial(custom_vjp, nondiff_argnums=(0, 1))
+@runtime_checkable
+class FactoringModel(Protocol):
+    """A model that is not built in, and can leave its head's product to the loss."""
+
+    def compute_factored_logits(self, tokens: jax.Array) -> Logits:
+        """Like a call of the model, but may return `FactoredLogits`."""
+
+
+@partial(custom_vjp, nondiff_argnums=(0, 1, 2))
 def _reduce_blocks(
-    size: int, subscripts: str, x: jax.Array, kernel: jax.Array, targets: jax.Array
+    size: int,
+    subscripts: str,
+    cap: float | None,
+    x: jax.Array,
+    kernel: jax.Array,
+    targets: jax.Array,
 ) -> LogitSums:
     """Reduces whole blocks of `size` tokens. `subscripts` names the kernel's dims."""
-    return _forward(size, subscripts, x, kernel, targets)[0]
+    return _forward(size, subscripts, cap, x, kernel, targets)[0]
 
 
 def _forward(
-    size: int, subscripts: str, x: jax.Array, kernel: jax.Array, targets: jax.Array
+    size: int,
+    subscripts: str,
+    cap: float | None,
+    x: jax.Array,
+    kernel: jax.Array,
+    targets: jax.Array,
 ) -> tuple[LogitSums, tuple[jax.Array, ...]]:
     def reduce_block(index: jax.Array) -> LogitSums:
         block, classes = (read_block(a, index, size, 1) for a in (x, targets))
-        logits = einsum(f"bte,{subscripts}->btv", block, kernel)
+        logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
         target_logits = jnp.where(_mark_targets(logits, classes), logits, 0)
         lse = jax.nn.logsumexp(logits, axis=-1)
         return LogitSums(lse, target_logits.sum(-1), logits.sum(-1))
@@ -226,15 +251,23 @@ def _forward(
     return sums, (x, kernel, targets, sums.lse)
 
 
-def _begin_gradient(size: int, subscripts: str, *operands: Any) -> Any:
+def _begin_gradient(
+    size: int, subscripts: str, cap: float | None, *operands: Any
+) -> Any:
     """Like `_forward`, and tells `_backward` whether the kernel is frozen."""
-    sums, residuals = _forward(size, subscripts, *(each.value for each in operands))
+    sums, residuals = _forward(
+        size, subscripts, cap, *(each.value for each in operands)
+    )
     # Residuals are traced, so only their structure can carry a static fact.
     return sums, (*residuals, () if operands[1].perturbed else None)
 
 
 def _backward(
-    size: int, subscripts: str, residuals: tuple[Any, ...], d_sums: LogitSums
+    size: int,
+    subscripts: str,
+    cap: float | None,
+    residuals: tuple[Any, ...],
+    d_sums: LogitSums,
 ) -> tuple[jax.Array, jax.Array | None, None]:
     x, kernel, targets, lse, trained = residuals
     d_sums = LogitSums(
@@ -248,17 +281,17 @@ def _backward(
         block_lse, d_lse, d_target, d_total = (
             read_block(a, index, size, 1)[..., None] for a in (lse, *d_sums)
         )
-        logits = einsum(f"bte,{subscripts}->btv", block, kernel)
+        logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
         d_logits = d_lse * jnp.exp(logits - block_lse) + d_total
         d_logits += jnp.where(_mark_targets(logits, classes), d_target, 0)
         # As in `fp32_einsum`, the products run in the precision of their operands.
-        d_logits = d_logits.astype(x.dtype)
+        d_logits = apply_cap_vjp(logits, cap, d_logits).astype(x.dtype)
         d_block = jnp.einsum(f"btv,{subscripts}->bte", d_logits, kernel)
         d_kernel += einsum(f"bte,btv->{subscripts}", block, d_logits)
         return (write_block(dx, d_block, index, 1), d_kernel), None
 
     # The kernel's gradient is a sum over tokens, which needs fp32.
-    zeros = jnp.zeros_like(x), jnp.full(kernel.shape, zero, lse.dtype)
+    zeros = jnp.full(x.shape, zero, x.dtype), jnp.full(kernel.shape, zero, lse.dtype)
     indices = jnp.arange(targets.shape[1] // size)
     (dx, d_kernel), _ = jax.lax.scan(add_block, zeros, indices)
     # A frozen kernel's gradient is dead code, unless it passes through the barrier.

@@ -36,6 +36,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.queries.experts import may_drop_tokens, normalizes_top_k
 from diamond.runtime.models.expert_layers import ExpertDense, Multiply, apply_kernels
+from diamond.runtime.models.factored_logits import FactoringModel
 from diamond.runtime.models.layers import Dense, make_normal_param, read_kernel
 from diamond.runtime.models.transformer import (
     BlockBase,
@@ -310,6 +311,8 @@ def apply_with_metrics(
     sequence gives `WholeLogits`. One device's shard of a transformer takes whole
     examples, and returns the outputs for all of their tokens and classes.
     """
+    if may_factor and isinstance(module, FactoringModel):
+        return module.compute_factored_logits(x), {}
     cls = TransformerModule
     head = cls.factor_whole_logits if may_factor else cls.gather_logits
     if isinstance(module, cls) and module.sequence_group is not None:

@@ -20,6 +20,7 @@ from diamond.compiler.step.task import ROUTING_GROUPS, Batch, add_penalty
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import ModuleFactory
+from diamond.runtime.models.factored_logits import FactoringModel
 from diamond.runtime.models.mixture import MixtureModule, apply_with_penalty
 from diamond.runtime.tasks.loss_probe import ModelCall, ModelProbe
 from diamond.runtime.tasks.losses import (
@@ -83,6 +84,8 @@ class Objective(NamedTuple):
 
         def forward(call: ModelCall) -> Any:
             x = self.select_tokens(call, axes)
+            if self.may_factor and isinstance(module, FactoringModel):
+                return module.compute_factored_logits(x)
             outputs, penalty = apply_with_penalty(module, x, groups, self.apply_head)
             penalties.append(penalty)
             return outputs

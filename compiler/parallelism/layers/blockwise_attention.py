@@ -104,13 +104,15 @@ def _make_tiling(q: jax.Array, is_causal: bool, window: int | None = None) -> _T
     return _Tiling(q.shape[1], choose_block_size(q.shape[1]), is_causal, window)
 
 
-@partial(custom_vjp, nondiff_argnums=(4,))
+@partial(custom_vjp, nondiff_argnums=(4, 6))
 def blockwise_attention(
     q: jax.Array,
     k: jax.Array,
     v: jax.Array,
     document_ids: jax.Array | None,
     window: int | None,
+    sinks: jax.Array | None = None,
+    cap: float | None = None,
 ) -> jax.Array:
     """Computes causal `softmax(q k / sqrt(head_dim)) v` on one device.
 
@@ -121,6 +123,8 @@ def blockwise_attention(
         document_ids: Optional ids, `[examples, tokens]`, to mask attention
             between documents.
         window: If set, each token attends to at most this many tokens, itself included.
+        sinks: Optional scores, `[heads]`, of one more key, whose value is zero.
+        cap: If set, each real key's score s becomes `cap * tanh(s / cap)`.
 
     Returns:
         An array shaped like `q`, in the dtype of `v`. Sums use at least fp32.
@@ -130,7 +134,7 @@ def blockwise_attention(
         >>> blockwise_attention(q, q, v, None, 2).ravel().tolist()
         [0.0, 0.5, 1.5]
     """
-    return _forward(q, k, v, document_ids, window)[0]
+    return _forward(q, k, v, document_ids, window, sinks, cap)[0]
 
 
 def _forward(
@@ -139,11 +143,30 @@ def _forward(
     v: jax.Array,
     document_ids: jax.Array | None,
     window: int | None,
+    sinks: jax.Array | None,
+    cap: float | None,
 ) -> tuple[jax.Array, tuple[Any, ...]]:
-    results = attend_in_blocks(q, k, v, document_ids, window)
+    results = attend_in_blocks(q, k, v, document_ids, window, sinks, cap)
     # The names let a remat policy save both instead of running the loop again.
     out, lse = checkpoint_name(results, ATTENTION_OUTPUT)
-    return out, (q, k, v, document_ids, out, lse)
+    return out, ((q, k, v, document_ids, out, lse), sinks)
+
+
+def _backward(
+    window: int | None, cap: float | None, saved: tuple[Any, ...], d_out: jax.Array
+) -> tuple[jax.Array | None, ...]:
+    residuals, sinks = saved
+    # The log-sum-exp includes the sinks, so the other gradients need no more of them.
+    gradients = attend_in_blocks_vjp(window, residuals, d_out, cap)
+    if sinks is None:
+        return *gradients, None
+    q, *_, out, lse = residuals
+    delta = make_query_residuals(q, out, lse, d_out).delta
+    weights = jnp.exp(sinks.astype(lse.dtype)[:, None] - lse)
+    return *gradients, -jnp.sum(weights * delta, axis=(0, 2)).astype(sinks.dtype)
+
+
+blockwise_attention.defvjp(_forward, _backward)
 
 
 def attend_in_blocks(
@@ -152,27 +175,35 @@ def attend_in_blocks(
     v: jax.Array,
     document_ids: jax.Array | None,
     window: int | None,
+    sinks: jax.Array | None = None,
+    cap: float | None = None,
 ) -> tuple[jax.Array, jax.Array]:
     """Returns the output, and the scores' log-sum-exp, `[examples, heads, tokens]`."""
     tiling = _make_tiling(q, True, window)
-    sums = _attend_tiles(tiling, scale_by_head_dim(q), k, v, (document_ids,) * 2)
+    sums = _attend_tiles(tiling, scale_by_head_dim(q), k, v, (document_ids,) * 2, cap)
+    if sinks is not None:
+        scores = sinks.astype(sums.max_score.dtype)[:, None]
+        zero = jnp.zeros((), scores.dtype)
+        sums = merge_sums(
+            sums, SoftmaxSums(scores, denominator=zero + 1, numerator=zero)
+        )
     results: tuple[jax.Array, jax.Array] = sums.normalize(v.dtype)
     return results
 
 
 def attend_in_blocks_vjp(
-    window: int | None, residuals: tuple[Any, ...], d_out: jax.Array
+    window: int | None,
+    residuals: tuple[Any, ...],
+    d_out: jax.Array,
+    cap: float | None = None,
 ) -> tuple[jax.Array, jax.Array, jax.Array, None]:
     """Returns the gradients, given the inputs and results of `attend_in_blocks`."""
     q, k, v, document_ids, out, lse = residuals
     queries = make_query_residuals(q, out, lse, d_out)
     tiling = _make_tiling(q, True, window)
-    dq, (dk, dv) = _attend_tiles_vjp(tiling, queries, k, v, (document_ids,) * 2)
+    dq, (dk, dv) = _attend_tiles_vjp(tiling, queries, k, v, (document_ids,) * 2, cap)
     dq = scale_by_head_dim(dq)
     return dq.astype(q.dtype), dk.astype(k.dtype), dv.astype(v.dtype), None
-
-
-blockwise_attention.defvjp(_forward, attend_in_blocks_vjp)
 
 
 def attend_chunk(
@@ -218,9 +249,14 @@ def _make_chunk_mask(q: jax.Array, documents: Documents, is_causal: bool) -> Any
     return same_document & is_past if is_causal else same_document
 
 
-@partial(jax.jit, static_argnums=0)  # All layers share one trace.
+@partial(jax.jit, static_argnames=("tiling", "cap"))  # All layers share one trace.
 def _attend_tiles(
-    tiling: _Tiling, q: jax.Array, k: jax.Array, v: jax.Array, documents: Documents
+    tiling: _Tiling,
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    documents: Documents,
+    cap: float | None = None,
 ) -> SoftmaxSums:
     """Merges `attend_block` over the visible pairs of blocks."""
     size = tiling.block_size
@@ -231,7 +267,7 @@ def _attend_tiles(
     def visit(sums: SoftmaxSums, row: jax.Array, column: jax.Array) -> SoftmaxSums:
         keys, values = (read_block(x, column, size, 1) for x in (k, v))
         is_visible = tiling.make_mask(row, column, documents)
-        new = attend_block(read_block(q, row, size, 1), keys, values, is_visible)
+        new = attend_block(read_block(q, row, size, 1), keys, values, is_visible, cap)
         old = SoftmaxSums(*(read_block(x, row, size, 2) for x in sums))
         pairs = zip(sums, merge_sums(old, new), strict=True)
         return SoftmaxSums(*(write_block(x, block, row, 2) for x, block in pairs))
@@ -244,13 +280,14 @@ def _attend_tiles(
     return SoftmaxSums(*(x[:, :, : tiling.num_tokens] for x in sums))
 
 
-@partial(jax.jit, static_argnums=0)
+@partial(jax.jit, static_argnames=("tiling", "cap"))
 def _attend_tiles_vjp(
     tiling: _Tiling,
     residuals: QueryResiduals,
     k: jax.Array,
     v: jax.Array,
     documents: Documents,
+    cap: float | None = None,
 ) -> tuple[jax.Array, KeyValue]:
     """Sums `attend_block_vjp` over the visible pairs of blocks."""
     size = tiling.block_size
@@ -273,7 +310,7 @@ def _attend_tiles_vjp(
         queries = QueryResiduals(*(read_block(x, row, size, dim) for x, dim in padded))
         keys, values = (read_block(x, column, size, 1) for x in (k, v))
         is_visible = tiling.make_mask(row, column, documents)
-        dq, (dk, dv) = attend_block_vjp(queries, keys, values, is_visible)
+        dq, (dk, dv) = attend_block_vjp(queries, keys, values, is_visible, cap)
         return list(map(add, totals, (dq, dk, dv), (row, column, column)))
 
     q, _ = padded[0]

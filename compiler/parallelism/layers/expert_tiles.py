@@ -37,6 +37,7 @@ from diamond.compiler.parallelism.expert import ExpertSlots
 from diamond.compiler.parallelism.layers.packing import Kernel, Packed, widen
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
+from diamond.compiler.parallelism.layers.token_blocks import make_zero_after
 from diamond.compiler.plan.scopes import name_repeats_scope, name_rows_scope
 
 # Without home tiles, an expert with the mean load fills at least this many tiles, which
@@ -206,7 +207,9 @@ def _multiply(
         return jax.lax.dynamic_update_slice_in_dim(y, product, span.start, 0)
 
     shape = (*tiles.shape[:2], kernels.shape[1 if transposed else 2])
-    zeros = jnp.zeros(shape, tiles.dtype)
+    # The owners wait too, or XLA might copy and widen their kernels long before.
+    zero, (tiles, owners) = make_zero_after((tiles, owners))
+    zeros = jnp.full(shape, zero, tiles.dtype)
     loop = _choose_loop(kernels, visit, has_homes)
     y: jax.Array = loop(zeros, owners, tiles, kernels)
     return y
@@ -232,9 +235,10 @@ def _multiply_backward(
             return total + product
         return total.at[span.owner].add(product, mode="drop")
 
-    # An expert's gradient sums over all of its tiles, which needs fp32.
-    zeros = widen_to_fp32(jnp.zeros_like(kernels))
     operands = (cotangent, tiles) if transposed else (tiles, cotangent)
+    zero, operands = make_zero_after(operands)
+    # An expert's gradient sums over all of its tiles, which needs the zero's fp32.
+    zeros = jnp.full(kernels.shape, zero)
     gradient = _choose_loop(kernels, visit, has_homes)(zeros, owners, *operands)
     return d_tiles, gradient.astype(kernels.dtype), None
 

@@ -137,6 +137,23 @@ def attend_on_device(
         return function(q, k, v, document_ids, window)
 
 
+def attend_with_extras(
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    document_ids: jax.Array | None,
+    window: int | None,
+    *,
+    sinks: jax.Array | None,
+    cap: float | None,
+) -> jax.Array:
+    """Records and calls `blockwise_attention`, the only method for sinks or a cap."""
+    reason = "Diamond has no fused kernel for sinks or capped scores"
+    case = make_case(q, k, document_ids, window)
+    with record_choice(AttentionChoice("blockwise", reason, case)):
+        return blockwise_attention(q, k, v, document_ids, window, sinks, cap)
+
+
 def make_case(
     q: jax.Array, k: jax.Array, document_ids: jax.Array | None, window: int | None
 ) -> AttentionCase:

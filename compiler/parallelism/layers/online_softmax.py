@@ -102,7 +102,11 @@ def split_heads(x: jax.Array, num_kv_heads: int, dim: int) -> jax.Array:
 
 
 def attend_block(
-    q: jax.Array, k: jax.Array, v: jax.Array, is_visible: ArrayLike | None = None
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    is_visible: ArrayLike | None = None,
+    cap: float | None = None,
 ) -> SoftmaxSums:
     """Computes unnormalized attention of a query block over a key block.
 
@@ -111,8 +115,9 @@ def attend_block(
         k: Keys, `[examples, tokens, kv_heads, head_dim]`.
         v: Values, with the same shape as `k`.
         is_visible: A mask that broadcasts to `[examples, heads, queries, keys]`.
+        cap: If set, the scores pass through `apply_cap`.
     """
-    scores = _compute_scores(q, k, is_visible)
+    scores = _hide_scores(_compute_scores(q, k, cap), is_visible)
     max_score = jnp.max(scores, axis=-1)
     weights = jnp.exp(scores - max_score[..., None])
     grouped = _group_heads(weights.astype(v.dtype), v, dim=1)
@@ -138,11 +143,13 @@ def attend_block_vjp(
     k: jax.Array,
     v: jax.Array,
     is_visible: ArrayLike | None = None,
+    cap: float | None = None,
 ) -> tuple[jax.Array, KeyValue]:
     """Returns one block pair's contribution to the gradients, `(dq, (dk, dv))`."""
     q, lse, d_out, delta = residuals
+    scores = _compute_scores(q, k, cap)
     # The saved log-sum-exp covers all keys, so these weights are already normalized.
-    weights = jnp.exp(_compute_scores(q, k, is_visible) - lse[..., None])
+    weights = jnp.exp(_hide_scores(scores, is_visible) - lse[..., None])
     weights = _group_heads(weights, k, dim=1)
     delta = _group_heads(delta, k, dim=1)
     grouped_q = _group_heads(q, k, dim=2)
@@ -150,19 +157,35 @@ def attend_block_vjp(
     dv = einsum("bh...qk,bqh...d->bkhd", weights.astype(d_out.dtype), d_out)
     d_weights = einsum("bqh...d,bkhd->bh...qk", d_out, v)
     # This is the softmax VJP, as `delta` equals sum(weights * d_weights) over all keys.
-    d_scores = (weights * (d_weights - delta[..., None])).astype(q.dtype)
+    d_scores = weights * (d_weights - delta[..., None])
+    d_scores = apply_cap_vjp(scores, cap, d_scores).astype(q.dtype)
     dq = einsum("bh...qk,bkhd->bqh...d", d_scores, k)
     dk = einsum("bh...qk,bqh...d->bkhd", d_scores, grouped_q)
     return dq.reshape(q.shape), KeyValue(dk, dv)
 
 
-def _compute_scores(
-    q: jax.Array, k: jax.Array, is_visible: ArrayLike | None
+def apply_cap(logits: jax.Array, cap: float | None) -> jax.Array:
+    """Limits logits softly to the range from `-cap` to `cap`, as Gemma does."""
+    return logits if cap is None else cap * jnp.tanh(logits / cap)
+
+
+def apply_cap_vjp(
+    capped: jax.Array, cap: float | None, d_capped: jax.Array
 ) -> jax.Array:
+    """Returns the gradient of the logits, given the result of `apply_cap`."""
+    if cap is None:
+        return d_capped
+    return d_capped * (1 - jnp.square(capped / cap)).reshape(d_capped.shape)
+
+
+def _compute_scores(q: jax.Array, k: jax.Array, cap: float | None) -> jax.Array:
     """Returns the attention logits, `[examples, heads, query tokens, key tokens]`."""
     num_examples, num_tokens, num_heads, _ = q.shape
     scores = einsum("bqh...d,bkhd->bh...qk", _group_heads(q, k, dim=2), k)
-    scores = scores.reshape(num_examples, num_heads, num_tokens, -1)
+    return apply_cap(scores.reshape(num_examples, num_heads, num_tokens, -1), cap)
+
+
+def _hide_scores(scores: jax.Array, is_visible: ArrayLike | None) -> jax.Array:
     return scores if is_visible is None else jnp.where(is_visible, scores, HIDDEN_SCORE)
 
 

@@ -13,6 +13,9 @@ FORMAT = 2
 # `preprocessing.json` has this format instead if the folder has a layout, which says
 # how the graph's tensors are made from the published files in the download's folder.
 LAYOUT_FORMAT = 3
+# An import gives `graph.json` this format, in which the graph computes like a built-in
+# model (`GraphModel.has_built_in_layers`). Earlier graphs keep their arithmetic.
+BUILT_IN_LAYERS_FORMAT = 4
 LAYOUT_FILE = "layout.json"
 DOWNLOAD_FOLDER = "download"
 GRAPH_FILE = "graph.json"

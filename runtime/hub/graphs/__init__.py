@@ -13,10 +13,11 @@ is converted in these steps:
    `torch_delta_rule.py` gives linear attention an operator, and `torch_positions.py`
    fixes the frequencies of LongRoPE. An import saves time with `torch_replay.py` and
    `torch_overhead.py`, and `node_order.py` makes its graph reproducible.
+   For an import, `torch_attention.py` records each call of attention as one node.
    `torch_nodes.py` copies what PyTorch has recorded.
 2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
 3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
-   trains like any other.
+   trains like any other. For long rows, `head.py` leaves the logits to the loss.
 4. When that module is called, `pieces.py` cuts the graph between the blocks, and
    `block_calls.py` runs the pieces in turn, with the blocks in a loop if they allow it.
 5. `interpreter.py` runs each piece, with one JAX function from `operators/` for each

@@ -92,7 +92,8 @@ class Graph:
     """A function of its inputs and of the model's tensors, as a list of operator calls.
 
     `updates` maps the name of each buffer that a call changes, such as a running mean,
-    to a reference to the buffer's value after the call.
+    to a reference to the buffer's value after the call. The graph of a piece has in
+    `rounded` the positions of the outputs that a run in bf16 returns in that type.
     """
 
     inputs: Sequence[Input]
@@ -100,6 +101,7 @@ class Graph:
     nodes: Sequence[Node]
     outputs: Sequence[Ref]
     updates: Mapping[str, Ref]
+    rounded: tuple[int, ...] = ()
 
     def accepts(self, arrays: Sequence[Any]) -> bool:
         """Returns whether arrays fit the inputs, with one batch size for all."""
@@ -141,12 +143,16 @@ class GraphModel:
     """A model without its weights, whose `graphs` have the keys `train` and `eval`.
 
     `blocks` has the dotted names of its repeated layers, such as `model.layers.0`.
+    With `has_built_in_layers`, a run in bf16 passes that type from block to block, and
+    the loss of long rows gets factored logits. Both change the rounding, so a stored
+    model keeps this setting.
     """
 
     name: str
     tensors: Mapping[str, TensorSpec]
     graphs: Mapping[str, Graph] = field(default_factory=dict)
     blocks: tuple[str, ...] = ()
+    has_built_in_layers: bool = False
 
     @functools.cached_property
     def main_blocks(self) -> tuple[str, ...]:

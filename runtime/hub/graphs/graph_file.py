@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.hub.imported import FORMAT
+from diamond.dsl.vocabulary.hub.imported import BUILT_IN_LAYERS_FORMAT, FORMAT
 from diamond.runtime.hub.graphs.graph import (
     DTYPES,
     KINDS,
@@ -42,11 +42,18 @@ _NAME = re.compile(r"[\w-]{1,100}(\.[\w-]{1,100}){0,31}")
 def format_model(model: GraphModel) -> bytes:
     """Returns the contents of `graph.json`."""
     graphs = {
-        mode: vars(graph) | {"nodes": [*map(_list_fields, graph.nodes)]}
+        mode: {
+            "inputs": graph.inputs,
+            "constants": graph.constants,
+            "nodes": [*map(_list_fields, graph.nodes)],
+            "outputs": graph.outputs,
+            "updates": graph.updates,
+        }
         for mode, graph in model.graphs.items()
     }
     tensors = {name: spec._asdict() for name, spec in model.tensors.items()}
-    data = {"format": FORMAT, "name": model.name, "tensors": tensors, "graphs": graphs}
+    version = BUILT_IN_LAYERS_FORMAT if model.has_built_in_layers else FORMAT
+    data = {"format": version, "name": model.name, "tensors": tensors, "graphs": graphs}
     data["blocks"] = model.blocks
     return json.dumps(_encode(data), separators=(",", ":")).encode() + b"\n"
 
@@ -81,7 +88,8 @@ def parse_model(data: bytes) -> GraphModel:
     try:
         top = check_type(dict, parse_json(data))
         version = check_count(top["format"])
-        _require(1 <= version <= FORMAT, f"it has format {version}: upgrade diamondc")
+        is_known = version in (1, FORMAT, BUILT_IN_LAYERS_FORMAT)
+        _require(is_known, f"it has format {version}: upgrade diamondc")
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
         # An alias is a further name of a shared tensor. An export writes the tensor
@@ -98,7 +106,13 @@ def parse_model(data: bytes) -> GraphModel:
         name, *blocks = map(_read_name, (top["name"], *blocks))
         layers = {x[:at] for x in tensors for at, c in enumerate(x) if c == "."}
         _require(layers >= {*blocks}, "a block has no tensors")
-        return GraphModel(name, tensors, graphs, tuple(blocks))
+        return GraphModel(
+            name,
+            tensors,
+            graphs,
+            tuple(blocks),
+            has_built_in_layers=version == BUILT_IN_LAYERS_FORMAT,
+        )
     except (AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"it is malformed: {error!a:.200}") from error
 

@@ -106,7 +106,12 @@ def run_graph(
         if axes and is_float(value) and ref not in frame.pooled:
             value = jax.lax.pmean(value, axes)
         updates[name] = value.astype(old.dtype)
-    return jax.tree.map(jnp.asarray, frame.read(graph.outputs)), updates
+    rounded = graph.rounded if frame.has_bf16 else ()
+    outputs = [
+        frame.read(ref, jnp.bfloat16 if at in rounded else None)
+        for at, ref in enumerate(graph.outputs)
+    ]
+    return jax.tree.map(jnp.asarray, outputs), updates
 
 
 class _Frame:
@@ -136,11 +141,12 @@ class _Frame:
             for name, x in tensors.items()
             if (x.weight if isinstance(x, LowRank) else x).dtype == jnp.bfloat16
         }
+        self.has_bf16 = bool(self._learned)
         self.pooled: set[Ref] = set()
 
     def add_learned(self, refs: Iterable[Ref]) -> None:
         """Declares that inputs were computed from weights of the tensors' type."""
-        self._learned.update(refs if self._learned else ())
+        self._learned.update(refs if self.has_bf16 else ())
 
     def read(self, value: Any, dtype: Any = None) -> Any:
         """Resolves an argument to its value, and casts floats to `dtype`.

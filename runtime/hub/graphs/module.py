@@ -7,11 +7,19 @@ PyTorch names. The layers only hold tensors, and the graph does all the computin
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.runtime.hub.graphs.block_calls import GraphCall
+from diamond.compiler.parallelism.layers.online_softmax import apply_cap
+from diamond.compiler.parallelism.layers.packing import widen
+from diamond.compiler.parallelism.layers.precision import fp32_einsum
+from diamond.compiler.parallelism.layers.token_blocks import is_long
+from diamond.runtime.hub.graphs.block_calls import GraphCall, find_attribute
 from diamond.runtime.hub.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
+from diamond.runtime.hub.graphs.head import split_head
+from diamond.runtime.models.factored_logits import FactoredLogits, Logits
+from diamond.runtime.models.layers import read_kernel
 from diamond.runtime.models.sharded_layers import PoolsVariables
 
 
@@ -60,6 +68,30 @@ class GraphModule(PoolsVariables):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the model on JAX's arrays."""
         return self.graph_model.call(self, args, kwargs)
+
+    def compute_factored_logits(self, tokens: jax.Array) -> Logits:
+        """Like a call, but leaves the head's product for long rows to the loss."""
+        logits = self._factor_logits(tokens)
+        return self(tokens) if logits is None else logits
+
+    def _factor_logits(self, tokens: jax.Array) -> Logits | None:
+        """Returns None unless the rows are long, and the head is one plain matrix."""
+        model = self.graph_model
+        graph = model.graphs.get("eval" if self.deterministic else "train")
+        inputs = jax.tree.leaves(tokens)
+        if not (model.has_built_in_layers and graph and graph.accepts(inputs)):
+            return None
+        has_long_rows = all(x.ndim == 2 and is_long(x.shape[1]) for x in inputs)
+        if not has_long_rows or not (head := split_head(model, graph)):
+            return None
+        if hasattr(find_attribute(self, head.weight.rpartition(".")[0]), "adapter"):
+            return None
+        kernel = widen(read_kernel(find_attribute(self, head.weight)))
+        [features] = self.run_graph(head.body, inputs)
+        features = (head.scale * features).astype(kernel.dtype)
+        if features.ndim != 3:  # A classifier has one vector for a whole row.
+            return apply_cap(fp32_einsum("...e,ve->...v", features, kernel), head.cap)
+        return FactoredLogits(features, kernel, vocab_dim=0, cap=head.cap)
 
     def run_graph(self, graph: Graph, inputs: Sequence[Any]) -> list[Any]:
         """Runs a graph on this module's tensors, and updates the buffers."""

@@ -10,9 +10,11 @@ before. Only a chain can run as a loop, or as a pipeline on the mesh engine. Sta
 hosts of their own need none.
 """
 
+import functools
 import itertools
 import weakref
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle, allows_hosts
@@ -93,6 +95,8 @@ def list_pieces(steps: Sequence[Piece | Chain]) -> list[Piece]:
 
 def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
     pieces, names = cut_pieces(model, graph), model.main_blocks
+    if model.has_built_in_layers:
+        pieces = _round_stream(pieces, names)
     steps: list[Piece | Chain] = []
     rest = pieces
     while rest:
@@ -108,6 +112,27 @@ def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
     if len(steps) == len(pieces):
         return CutGraph(pieces, HostObstacle.NO_LIST)
     return CutGraph(steps, "")
+
+
+def _round_stream(pieces: list[Piece], names: Sequence[str]) -> list[Piece]:
+    """Marks the activations that enter or leave the named blocks as `rounded`.
+
+    What depends on no parameter, such as the angles of positions, stays exact.
+    """
+    blocks = [piece for piece in pieces if piece.block in names]
+    learned = {piece.reads[at] for piece in pieces for at in piece.learned}
+    # Equal blocks must get equal types, or they could not run as a loop. That fails if
+    # the first takes plain data in the place where the others take an activation.
+    if len({(x.graph, x.learned) for x in blocks}) > len({x.graph for x in blocks}):
+        return pieces
+    stream = learned & {ref for piece in blocks for ref in piece.reads + piece.writes}
+    replace_once = functools.cache(replace)  # Equal blocks must keep sharing a graph.
+
+    def mark(piece: Piece) -> Piece:
+        positions = (at for at, ref in enumerate(piece.writes) if ref in stream)
+        return piece._replace(graph=replace_once(piece.graph, rounded=tuple(positions)))
+
+    return [*map(mark, pieces[:-1]), pieces[-1]]
 
 
 def _link_chain(

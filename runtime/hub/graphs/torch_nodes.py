@@ -23,6 +23,7 @@ from diamond.runtime.hub.graphs.graph import (
     Ref,
     TensorSpec,
 )
+from diamond.runtime.hub.graphs.operators.attention import MASKED_ATTENTION
 from diamond.runtime.hub.graphs.operators.table import find_call_problem
 from diamond.runtime.hub.graphs.torch_blocks import MARK, find_blocks
 
@@ -151,7 +152,8 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
             "tensors instead of `item()`, and mask with `torch.where`"
         )
-    if op != MARK and (problem := find_call_problem(op, args)):
+    is_temporary = op in (MARK, MASKED_ATTENTION)
+    if not is_temporary and (problem := find_call_problem(op, args)):
         raise ValueError(f"{problem}, {place}: compute it with other operators")
     values = {name: convert(x) for name, x in args.items()}
     return Node(op, values, _find_batch_dim(node, fixed_batch), place)

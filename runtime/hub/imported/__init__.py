@@ -7,6 +7,7 @@ original. `packing.py` lets a language model read several documents in one row, 
 `router_ties.py` keeps rounding in a mixture's routers out of the check.
 `comparison.py` makes that check block by block. Neither side holds the weights:
 `weightless.py` lets PyTorch run without them, and `sliced_weights.py` reads them.
+`attention_masks.py` gives a language model the built-in model's attention.
 
 The weights stay in the published files, which `download.py` links and verifies.
 `layout.py` makes the graph's tensors from them, by the recipes that

@@ -23,6 +23,7 @@ from typing import Any
 
 import jax
 
+from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names
@@ -37,8 +38,10 @@ from diamond.runtime.hub.file_names import is_weights_file
 from diamond.runtime.hub.graphs.graph import GraphModel, describe_array, iter_refs
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.interpreter import run_graph
+from diamond.runtime.hub.graphs.operators.attention import CAUSAL_ATTENTION
 from diamond.runtime.hub.graphs.pieces import describe_blocks, describe_cuts
 from diamond.runtime.hub.imported import download
+from diamond.runtime.hub.imported.attention_masks import trace_with_built_in_attention
 from diamond.runtime.hub.imported.comparison import Comparison
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.layout import Layout
@@ -50,6 +53,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
 from diamond.runtime.hub.remote.listing import LISTING_FILE
 from diamond.runtime.storage.files import rename
 from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights import safetensors
 
 READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
@@ -201,11 +205,29 @@ def _list_layers(name: str) -> set[str]:
     return {name[:at] for at, letter in enumerate(f"{name}.") if letter == "."}
 
 
+def _trace(model: Any, call: Any, x: Any, log: LogFn, *, packs: bool) -> GraphModel:
+    """Traces `call` for inputs like `x`, with the built-in layers that suit it."""
+    from diamond.runtime.hub.graphs.tracing import trace_distinct_blocks
+
+    def trace() -> GraphModel:
+        inputs = [describe_array(x[[0, 0]])]
+        return trace_distinct_blocks(model.train(), lambda x: [call(x)], inputs, log)
+
+    traced = trace_with_built_in_attention(trace) if packs else trace()
+    operators = {node.op for node in traced.graphs["train"].nodes}
+    if x.ndim == 2 and is_long(x.shape[1]) and CAUSAL_ATTENTION not in operators:
+        warning = as_warning(
+            f"`{traced.name}` cannot use the built-in attention, so its own will hold "
+            "a score for each pair of tokens: if it does not fit, lower `--length`"
+        )
+        log(warning)
+    return replace(traced, has_built_in_layers=True)
+
+
 def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     """Writes and verifies the converted model, and returns a `data` block for it."""
     import torch
 
-    from diamond.runtime.hub.graphs.tracing import trace_distinct_blocks
     from diamond.runtime.hub.imported.library_models import load_model
     from diamond.runtime.hub.imported.weightless import keep_in_step, stream_weights
 
@@ -220,8 +242,7 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
         (to / name).rename(view / f"{name}.unused")
     log(f"tracing `{type(model).__name__}`")
-    inputs = [describe_array(x[[0, 0]])]
-    traced = trace_distinct_blocks(model.train(), lambda x: [call(x)], inputs, log)
+    traced = _trace(model, call, x, log, packs="packs" in entry.get("text", {}))
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
     if loaded.is_wrapper:

@@ -6,6 +6,7 @@ and importing this package enters them all in the table. A row must match PyTorc
 gradients as well as its values.
 """
 
+from diamond.runtime.hub.graphs.operators import attention as attention
 from diamond.runtime.hub.graphs.operators import convolutions as convolutions
 from diamond.runtime.hub.graphs.operators import delta_rule as delta_rule
 from diamond.runtime.hub.graphs.operators import draws as draws

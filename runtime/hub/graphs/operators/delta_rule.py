@@ -27,6 +27,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
+from diamond.compiler.parallelism.layers.token_blocks import make_zero_after
 from diamond.runtime.hub.graphs.operators.table import row
 
 CHUNK = 64
@@ -79,9 +80,63 @@ def _apply_delta_rule(
         return x.reshape(batch, -1, size, *x.shape[2:]).transpose(1, 0, 3, 2, 4)
 
     chunks = [*map(split, (query, key, value, log_decay[..., None], rate[..., None]))]
-    # The backward pass keeps one state for each chunk, and computes the rest again.
-    state, y = lax.scan(jax.checkpoint(_run_chunk, prevent_cse=False), state, chunks)
+    state, y = _run_chunks(state, chunks)
     return lax.collapse(y.transpose(1, 0, 3, 2, 4), 1, 3)[:, :length], state
+
+
+@jax.custom_vjp
+def _run_chunks(state: Array, chunks: list[Array]) -> tuple[Array, Array]:
+    """Computes `lax.scan(_run_chunk, state, chunks)`.
+
+    A scan and its derivative would start their results from constant zeros, which XLA
+    allocates for all blocks at once. These loops write into arrays of their own.
+    """
+    return _run_forward(state, chunks)[0]
+
+
+def _run_forward(
+    state: Array, chunks: list[Array]
+) -> tuple[tuple[Array, Array], tuple[Array, list[Array]]]:
+    """Also returns what the backward pass keeps: each chunk and the state before it."""
+    zero, (state, chunks) = make_zero_after((state, chunks))
+    _, _, values, _, _ = chunks
+
+    def advance(index: Array, carry: tuple[Array, ...]) -> tuple[Array, ...]:
+        state, states, outputs = carry
+        new_state, output = _run_chunk(state, [x[index] for x in chunks])
+        return new_state, _write(states, index, state), _write(outputs, index, output)
+
+    states = jnp.full((len(values), *state.shape), zero)
+    start: tuple[Array, ...] = state, states, jnp.full(values.shape, zero)
+    state, states, outputs = lax.fori_loop(0, len(values), advance, start)
+    return (state, outputs), (states, chunks)
+
+
+def _run_backward(
+    residuals: tuple[Array, list[Array]], cotangents: tuple[Array, Array]
+) -> tuple[Array, list[Array]]:
+    """Computes each chunk again, from the last one on, and returns the gradients."""
+    states, chunks = residuals
+    zero, (d_state, d_outputs) = make_zero_after(cotangents)
+
+    def go_back(
+        carry: tuple[Array, list[Array]], index: Array
+    ) -> tuple[tuple[Array, list[Array]], None]:
+        d_state, d_chunks = carry
+        _, pull_back = jax.vjp(_run_chunk, states[index], [x[index] for x in chunks])
+        d_state, d_chunk = pull_back((d_state, d_outputs[index]))
+        pairs = zip(d_chunks, d_chunk, strict=True)
+        return (d_state, [_write(stack, index, x) for stack, x in pairs]), None
+
+    start = d_state, [jnp.full(x.shape, zero) for x in chunks]
+    return lax.scan(go_back, start, jnp.arange(len(states)), reverse=True)[0]
+
+
+_run_chunks.defvjp(_run_forward, _run_backward)
+
+
+def _write(stack: Array, index: Array, entry: Array) -> Array:
+    return lax.dynamic_update_index_in_dim(stack, entry, index, axis=0)
 
 
 def _run_chunk(state: Array, chunk: list[Array]) -> tuple[Array, Array]:

@@ -30,7 +30,7 @@ OPERATORS: dict[str, Row] = {}
 SUPPLIED = ("draw", "axes")
 PRODUCTS = frozenset(
     {"addmm", "bmm", "convolution", "expert_linear", "linear", "mm"}
-    | {"scaled_dot_product_attention"}
+    | {"causal_attention", "scaled_dot_product_attention"}
 )
 
 

@@ -1,0 +1,245 @@
+"""Imported graphs get the built-in attention and factored logits, and pass on bf16."""
+
+import json
+from dataclasses import replace
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+from diamond.compiler.compat import iter_equations
+from diamond.compiler.parallelism.layers import token_blocks
+from diamond.compiler.parallelism.layers.precision import round_to_bf16
+from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
+from diamond.dsl.vocabulary import Train
+from diamond.runtime.hub.graphs.graph import (
+    Graph,
+    GraphModel,
+    Input,
+    Node,
+    Ref,
+    TensorSpec,
+)
+from diamond.runtime.hub.graphs.graph_file import format_model, parse_model
+from diamond.runtime.hub.graphs.module import GraphModule
+from diamond.runtime.hub.graphs.operators.attention import (
+    CAUSAL_ATTENTION,
+    MASKED_ATTENTION,
+)
+from diamond.runtime.hub.graphs.operators.table import OPERATORS
+from diamond.runtime.hub.graphs.pieces import cut_graph
+from diamond.runtime.hub.imported.attention_masks import UnknownMaskError, replace_masks
+from diamond.runtime.hub.imported.download import open_weights
+from diamond.runtime.hub.imported.importing import import_folder
+from diamond.runtime.hub.imported.open import read_graph
+from diamond.runtime.hub.imported.packing import set_separator
+from diamond.runtime.models.factored_logits import FactoredLogits
+from diamond.runtime.models.mixture import apply_with_metrics
+from diamond.runtime.tasks.losses import cross_entropy
+from diamond.runtime.tasks.objective import make_objective
+from tests.helpers.deep_graphs import draw_weights
+from tests.runtime.hub.families import FAMILIES, TEXT, WINDOWS, Family, save_family
+
+LENGTH, WIDTH, VOCABULARY = 21, 6, 13
+TOKENS = np.random.default_rng(0).integers(VOCABULARY, size=(2, LENGTH), dtype="i4")
+DISTANCES = np.arange(LENGTH)[:, None] - np.arange(LENGTH)
+
+
+@pytest.fixture(autouse=True)
+def make_rows_long(monkeypatch):
+    monkeypatch.setattr(token_blocks, "MAX_SHORT_TOKENS", 8)
+    monkeypatch.setattr(token_blocks, "MAX_BLOCK_TOKENS", 8)
+
+
+def make_band(window):
+    return (DISTANCES >= 0) & (window > DISTANCES)
+
+
+def make_traced_model(*patterns):
+    """Returns a model as it is traced. Each block masks documents and one pattern."""
+    nodes, block, tokens = [], "", Ref("input", 0)
+
+    def add(op, **args):
+        nodes.append(Node(op, args, 0, block=block))
+        return Ref("node", len(nodes) - 1)
+
+    ends = add("_to_copy.default", x=add("lt.Scalar", x=tokens, other=0), dtype="int")
+    ids = add("cumsum.default", x=ends, dim=1, dtype=None)
+    ids = add("sub.Tensor", x=ids, other=ends, alpha=1)
+    rows = add("view.default", x=ids, size=[-1, 1, LENGTH, 1])
+    same = add(
+        "eq.Tensor", x=rows, other=add("view.default", x=ids, size=[-1, 1, 1, LENGTH])
+    )
+    masks = [
+        add("bitwise_and.Tensor", x=same, other=Ref("constant", index))
+        for index in range(len(patterns))
+    ]
+    table = Ref("tensor", "embed.weight")
+    tensors = {table.key: TensorSpec((VOCABULARY, WIDTH), "parameter", "table")}
+    options = {"padding_idx": -1, "scale_grad_by_freq": False, "sparse": False}
+    x = add("embedding.default", weight=table, indices=tokens, **options)
+    blocks = tuple(f"layers.{index}" for index in range(len(masks)))
+    for block, mask in zip(blocks, masks, strict=True):
+        tensors[f"{block}.weight"] = TensorSpec((WIDTH, WIDTH), "parameter", "matrix")
+        y = add("linear.default", x=x, weight=Ref("tensor", f"{block}.weight"))
+        y = add("view.default", x=y, size=[-1, LENGTH, 2, WIDTH // 2])
+        y = add(
+            MASKED_ATTENTION, query=y, key=y, value=y, mask=mask, sinks=None, cap=None
+        )
+        y = add("view.default", x=y, size=[-1, LENGTH, WIDTH])
+        x = add("add.Tensor", x=x, other=y, alpha=1)
+    block = ""
+    logits = add("linear.default", x=add("sin.default", x=x), weight=table, bias=None)
+    logits = add("tanh.default", x=add("div.Tensor", x=logits, other=0.3))
+    outputs = [add("mul.Tensor", x=logits, other=1.7)]
+    graph = Graph([Input("int", (None, LENGTH))], patterns, nodes, outputs, {})
+    graphs = {"train": graph, "eval": graph}
+    return GraphModel("Tiny", tensors, graphs, blocks, has_built_in_layers=True)
+
+
+@pytest.fixture(scope="module")
+def model():
+    return replace_masks(make_traced_model(make_band(5), make_band(LENGTH)))
+
+
+def assert_close(found, expected, tolerance=2e-5):
+    for x, y in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
+        np.testing.assert_allclose(x, y, atol=tolerance)
+
+
+@pytest.mark.parametrize(
+    ("has_sinks", "cap", "window"), [(True, 1.5, 10), (False, None, LENGTH)]
+)
+def test_attention_has_the_values_and_gradients_of_its_formula(has_sinks, cap, window):
+    draw = np.random.default_rng(0).standard_normal
+    q, k, v = (draw((2, LENGTH, heads, 5), "f4") for heads in (6, 2, 2))
+    ends = TOKENS == 3
+    ids = ends.cumsum(1) - ends
+    is_visible = make_band(window) & (ids[:, None, :, None] == ids[:, None, None])
+
+    def formula(q, k, v, sinks):
+        scores = jnp.einsum("bqhd,bkhd->bhqk", q, k.repeat(3, 2)) / 5**0.5
+        weights = is_visible * jnp.exp(cap * jnp.tanh(scores / cap) if cap else scores)
+        total = weights.sum(3) + (jnp.exp(sinks)[:, None] if has_sinks else 0)
+        return jnp.einsum("bhqk,bkhd->bqhd", weights / total[..., None], v.repeat(3, 2))
+
+    def operator(q, k, v, sinks):
+        attend = OPERATORS[CAUSAL_ATTENTION]
+        return attend(q, k, v, ends, [10, LENGTH], jnp.int32(window), sinks, cap)
+
+    def differentiate(function, *arguments):
+        out, pull_back = jax.vjp(function, *arguments)
+        return out, pull_back(jnp.cos(q))
+
+    run = jax.jit(differentiate, static_argnums=0)
+    sinks = draw(6, "f4") if has_sinks else None
+    assert_close(run(operator, q, k, v, sinks), run(formula, q, k, v, sinks))
+
+
+def test_masks_become_windows_and_the_blocks_stay_one_function(model):
+    graph = model.graphs["train"]
+    calls = [node for node in graph.nodes if node.op == CAUSAL_ATTENTION]
+    assert [graph.nodes[x.args["window"].key].args["s"] for x in calls] == [5, LENGTH]
+    assert "eq.Tensor" not in {node.op for node in graph.nodes}
+    _, chain, _ = cut_graph(model, graph).steps
+    assert len({piece.graph for piece in chain.pieces}) == 1
+
+
+CHUNKS = np.arange(LENGTH) // 7
+
+
+@pytest.mark.parametrize(
+    "pattern", [make_band(LENGTH) & (CHUNKS[:, None] == CHUNKS), abs(DISTANCES) < 5]
+)
+def test_other_masks_are_not_taken_for_windows(pattern):
+    with pytest.raises(UnknownMaskError):
+        replace_masks(make_traced_model(pattern))
+
+
+def test_attention_stops_at_the_separator_of_a_run(model):
+    tokens = np.array([[first] * 3 + [7] + [1] * (LENGTH - 4) for first in (2, 3)])
+    module = GraphModule(set_separator(model, 7), nnx.Rngs(0), draw_weights(model))
+    differs = np.ptp(nnx.jit(GraphModule.__call__)(module, tokens), 0).max(1) > 1e-6
+    assert differs.tolist() == [True] * 4 + [False] * (LENGTH - 4)
+
+
+def compute_loss(model, weights):
+    module = GraphModule(model, nnx.Rngs(0), weights)
+    module.remat = "block"
+    return make_objective(Train(), None).compute(
+        module, {"x": TOKENS, "y": TOKENS[::-1]}
+    )
+
+
+def test_scaled_and_capped_logits_give_the_same_gradients_when_factored():
+    model = make_traced_model()
+    run = jax.jit(jax.value_and_grad(compute_loss, 1), static_argnums=0)
+    whole, weights = replace(model, has_built_in_layers=False), draw_weights(model)
+    assert_close(run(model, weights), run(whole, weights))
+
+
+@pytest.mark.parametrize("version", [2, 4])
+def test_only_format_4_factors_its_logits_and_passes_on_bf16(model, version):
+    stored = json.loads(format_model(model)) | {"format": version}
+    model = parse_model(json.dumps(stored).encode())
+    assert json.loads(format_model(model)) == stored
+    weights = round_to_bf16(draw_weights(model))
+    traced = jax.make_jaxpr(compute_loss, static_argnums=0)(model, weights)
+    equations = [*iter_equations(traced.jaxpr)]
+    inputs = [
+        x.invars[0].aval for x in equations if x.params.get("name") == BLOCK_INPUT
+    ]
+    assert {x.dtype.name for x in inputs} == {"bfloat16" if version == 4 else "float32"}
+    shapes = {y.aval.shape[-2:] for x in equations for y in x.outvars}
+    assert ((LENGTH, VOCABULARY) in shapes) == (version == 2)
+    assert (LENGTH, LENGTH) not in shapes
+
+
+CAPS = {"attn_logit_softcapping": 0.5, "final_logit_softcapping": 2.0}
+OTHERS = {
+    "gemma2": Family("", "", "Gemma2ForCausalLM", TEXT | WINDOWS | CAPS),
+    "granite": Family("", "", "GraniteForCausalLM", TEXT | {"logits_scaling": 3.0}),
+    "llama4": Family(
+        "",
+        "",
+        "Llama4ForCausalLM",
+        TEXT
+        | {"attention_chunk_size": 18, "moe_layers": [], "intermediate_size_mlp": 8},
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAMILIES | OTHERS)
+def test_long_rows_of_a_family_have_the_loss_of_transformers(
+    name, tmp_path, monkeypatch
+):
+    torch = pytest.importorskip("torch", reason="needs torch")
+    from tests.runtime.hub.test_families import load
+
+    for variable in ("HF_HUB_OFFLINE", "HF_HUB_DISABLE_PROGRESS_BARS"):
+        monkeypatch.setenv(variable, "1")  # The import sets these for its process.
+    monkeypatch.setitem(FAMILIES, name, (FAMILIES | OTHERS)[name])
+    download, base, lines = (
+        save_family(name, tmp_path / "download"),
+        tmp_path / "base",
+        [],
+    )
+    import_folder(download, base, lines.append, length=LENGTH)
+    # Llama 4 attends within fixed chunks, which no window describes.
+    assert ("cannot use the built-in attention" in str(lines)) == (name == "llama4")
+    model = read_graph(base)
+    weights = {k: np.asarray(x, "f4") for k, x in open_weights(base).items()}
+
+    def evaluate(weights):
+        module = GraphModule(model, nnx.Rngs(0), weights)
+        logits, _ = apply_with_metrics(module, TOKENS, may_factor=True)
+        assert isinstance(logits, FactoredLogits)
+        return cross_entropy(logits, jnp.asarray(TOKENS[::-1]))
+
+    with torch.no_grad():
+        logits = load(name, download)(input_ids=torch.tensor(TOKENS).long()).logits
+    expected = cross_entropy(jnp.asarray(logits.numpy()), TOKENS[::-1])
+    assert_close(jax.jit(evaluate)(weights), expected, 1e-4)
