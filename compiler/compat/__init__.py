@@ -13,6 +13,7 @@ from diamond.compiler.compat.expressions import read_expression as read_expressi
 from diamond.compiler.compat.jaxprs import count_scan_operands as count_scan_operands
 from diamond.compiler.compat.jaxprs import dce_jaxpr as dce_jaxpr
 from diamond.compiler.compat.jaxprs import inline_marked_calls as inline_marked_calls
+from diamond.compiler.compat.jaxprs import is_marked_call as is_marked_call
 from diamond.compiler.compat.jaxprs import is_var as is_var
 from diamond.compiler.compat.jaxprs import iter_equations as iter_equations
 from diamond.compiler.compat.jaxprs import iter_inner_jaxprs as iter_inner_jaxprs

@@ -91,19 +91,21 @@ def run_equations(
         values.update(zip(equation.outvars, results, strict=True))
 
 
+def is_marked_call(equation: core.JaxprEqn) -> bool:
+    """Returns whether an equation is a call of `jit(inline=True)`."""
+    return getattr(equation.params.get("inline"), "name", None) == "JAX_LATE"
+
+
 def inline_marked_calls(traced: Any) -> Any:
     """Inlines the calls of `jit(inline=True)` in a result of `jax.make_jaxpr`.
 
     JAX 0.10 does so while tracing, and 0.12 only while lowering.
     """
 
-    def is_marked(equation: core.JaxprEqn) -> bool:
-        return getattr(equation.params.get("inline"), "name", None) == "JAX_LATE"
-
     def run(*arguments: jax.Array) -> Sequence[jax.Array]:
-        return run_jaxpr(traced.jaxpr, [*traced.consts, *arguments], is_marked)
+        return run_jaxpr(traced.jaxpr, [*traced.consts, *arguments], is_marked_call)
 
-    if not any(map(is_marked, traced.jaxpr.eqns)):
+    if not any(map(is_marked_call, traced.jaxpr.eqns)):
         return traced
     return jax.make_jaxpr(run)(*traced.in_avals)
 

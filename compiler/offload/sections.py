@@ -18,7 +18,11 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.compat import dce_jaxpr, run_jaxpr
-from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.parallelism.layers.block_loop import (
+    LoopSettings,
+    configure_loop,
+    get_loop_settings,
+)
 from diamond.compiler.parallelism.stages.split_backward import select_needed
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
@@ -62,6 +66,7 @@ class Sections:
     Attributes:
         any_index: The index of the block in the traces of `embed` and `head`. If it has
             the type that `block` gets, all three share one trace.
+        block_kinds: Each value of `LoopSettings.block_kinds` that a trace has met.
     """
 
     any_index: Any = 0
@@ -77,6 +82,7 @@ class Sections:
         self._settings = LoopSettings(folds_encoder=folds_encoder)
         self._function, self._names = function, list(map(str, range(num_blocks)))
         self._shapes, self._path = jax.eval_shape(lambda tree: tree, layers), path
+        self.block_kinds: set[tuple[int, ...]] = set()
         # JAX knows a function by its identity, which a bound method does not keep.
         self._run = lambda *arguments: self._run_marked(*arguments)
 
@@ -84,9 +90,14 @@ class Sections:
         """Returns the input of the first block."""
         return self._call(layers, None, None, batch, self.any_index)(_BEFORE)
 
-    def block(self, layers: Params, x: Tree, batch: Batch, index: Any = 0) -> Tree:
-        """Returns the output of the block at `index`, which may be traced."""
-        return self._call(layers, x, None, batch, index)(_BLOCK)
+    def block(
+        self, layers: Params, x: Tree, batch: Batch, index: Any = 0, kind: Any = None
+    ) -> Tree:
+        """Returns the output of the block at `index`, which may be traced.
+
+        `kind` is `LoopSettings.block_kind`.
+        """
+        return self._call(layers, x, None, batch, index, kind)(_BLOCK)
 
     def head(self, layers: Params, x: Tree, batch: Batch) -> Any:
         """Returns the result of `function`, given the output of the last block."""
@@ -111,7 +122,13 @@ class Sections:
             raise NoSectionsError(HostObstacle.REENTERED)
 
     def _call(
-        self, layers: Params, entries: Tree, exits: Tree, batch: Batch, index: Any
+        self,
+        layers: Params,
+        entries: Tree,
+        exits: Tree,
+        batch: Batch,
+        index: Any,
+        kind: Any = None,
     ) -> Callable[[int], Any]:
         """Traces the function, and returns a way to compute the result of any section.
 
@@ -121,9 +138,10 @@ class Sections:
         """
         layers = join_trees(make_zeros(self._shapes), layers)
         # JAX keeps the trace for these types, since building a deep model takes long.
-        static = (2,) if isinstance(index, int) else ()
+        numbers = {2: index, 3: kind}  # The keys are their places among the arguments.
+        static = [at for at, x in numbers.items() if isinstance(x, int)]
         trace = jax.make_jaxpr(self._run, static_argnums=static, return_shape=True)
-        traced, (shapes, marks) = trace(layers, batch, index)
+        traced, (shapes, marks) = trace(layers, batch, index, kind)
         jaxpr, names = traced.jaxpr, (_ENTRY, _EXIT)
         cuts = [e for name in names for e in jaxpr.eqns if e.params.get("name") == name]
         count, types = len(cuts) // 2, [cut.outvars[0].aval for cut in cuts]
@@ -132,7 +150,7 @@ class Sections:
             raise NoSectionsError(HostObstacle.TRANSFORMED)
         zeros = make_zeros(types[:count])
         given = [[x[..., None] for x in xs or ()] or zeros for xs in (entries, exits)]
-        indices = [] if static else [index]
+        indices = [x for at, x in numbers.items() if at not in static]
         arguments = jax.tree.leaves((traced.consts, layers, batch, indices, given))
         reached = [cut.invars[0] for cut in cuts]
         code = [e for e in jaxpr.eqns if e.params.get("name") not in names]
@@ -152,7 +170,7 @@ class Sections:
 
         return compute
 
-    def _run_marked(self, layers: Params, batch: Batch, index: Any) -> Any:
+    def _run_marked(self, layers: Params, batch: Batch, index: Any, kind: Any) -> Any:
         """Returns the function's result with one block, and a None for each mark."""
         marks: list[None] = []
 
@@ -165,11 +183,14 @@ class Sections:
             return checkpoint_name(x.reshape(*x.shape, 1), name).reshape(x.shape)
 
         def replace(block: Any, x: Tree) -> Tree:
+            self.block_kinds.add(get_loop_settings().block_kinds)
             y = block(jax.tree.map(lambda leaf: mark(leaf, _ENTRY), x))
             return jax.tree.map(lambda leaf: mark(leaf, _EXIT), y)
 
         params = {**layers, BLOCKS: dict.fromkeys(self._names, layers[BLOCKS])}
-        settings = self._settings._replace(replace_blocks=replace, block_index=index)
+        settings = self._settings._replace(
+            replace_blocks=replace, block_index=index, block_kind=kind
+        )
         with configure_loop(settings):
             return self._function(lower_blocks(params, self._path), batch), marks
 

@@ -8,6 +8,7 @@ compare the examples of a batch.
 """
 
 import contextlib
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
@@ -417,10 +418,21 @@ class Task(NamedTuple):
 KEEPS_PART: Any = jax.make_user_context(default_value=False)
 
 
+# JAX would build the whole model again under each mesh, on which no shape depends.
+_init_shapes = weakref.WeakKeyDictionary[Any, dict[bool, Params]]()
+
+
 def trace_init(init: Callable[[jax.Array], Params]) -> Params:
     """Returns the result of `init(key)` as a pytree of `jax.ShapeDtypeStruct`."""
-    # Even the key is abstract, so that no device is needed.
-    return jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
+    known = _init_shapes.setdefault(init, {})
+    is_wide = jax.config.read("jax_enable_x64")
+    if is_wide not in known:
+        # Even the key is abstract, so that no device is needed.
+        shapes = jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
+        if not jax.sharding.get_abstract_mesh().empty:
+            return shapes  # Their shardings name that mesh.
+        known[is_wide] = shapes
+    return jax.tree.map(lambda x: x, known[is_wide])  # The caller may change its copy.
 
 
 def resize_batch(shapes: BatchShapes, old_size: int, new_size: int) -> BatchShapes:

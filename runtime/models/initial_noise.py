@@ -15,6 +15,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
+from flax import nnx
 from jax.extend.random import threefry2x32_p
 
 from diamond.compiler.parallelism.layers.block_loop import (
@@ -55,6 +56,24 @@ def sample_normal_by_keys(key: jax.Array, shapes: Sequence[Shape]) -> list[jax.A
     sample = partial(jax.random.normal, shape=(size,), dtype=jnp.float32)
     rows = jax.vmap(sample)(jax.random.split(key, len(shapes)))
     return _cut(rows.reshape(-1), [i * size for i in range(len(shapes))], shapes)
+
+
+def draw_keys(stream: nnx.RngStream, count: int) -> list[jax.Array]:
+    """Returns the keys of so many calls of a stream, and advances it only once.
+
+    Whenever Flax advances a traced stream, it asks for an attribute that tracers lack,
+    and JAX searches the whole trace to word that error. A call for each layer would
+    thus take time in proportion to the square of a model's depth.
+
+    Example:
+        >>> ours, theirs = nnx.Rngs(3).params, nnx.Rngs(3).params
+        >>> [*draw_keys(ours, 2), ours()] == [theirs(), theirs(), theirs()]
+        True
+    """
+    start = stream.count[...]
+    if count:
+        stream.count[...] = start + count
+    return [jax.random.fold_in(stream.key[...], start + at) for at in range(count)]
 
 
 def _cut(

@@ -27,8 +27,13 @@ from diamond.compiler.islands.stages import balance
 from diamond.compiler.islands.stages.products import find_room
 from diamond.compiler.islands.stages.slices import SlicedTrace
 from diamond.compiler.offload.gradient import make_section_loss
-from diamond.compiler.offload.sections import NoSectionsError, Sections, select_block
-from diamond.compiler.parallelism.layers.remat import checkpoint_block
+from diamond.compiler.offload.sections import (
+    NoSectionsError,
+    Sections,
+    select_block,
+    select_read,
+)
+from diamond.compiler.parallelism.layers.block_kinds import share_traces
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
@@ -56,6 +61,7 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
 
 Tree = Any
+_BOUNDARIES = "boundaries"
 
 
 class StagePart(NamedTuple):
@@ -69,7 +75,7 @@ class StagePart(NamedTuple):
         borrowed: Those among them that an earlier stage owns.
         room: It keeps its products only if a device then needs at most these bytes.
         form: Empty if the model's blocks are equal. Otherwise it has the shapes that
-            enter and leave the stage, and the length of the code of each of its slices.
+            enter and leave the stage, and the kind of each of its slices.
         unread: Those of its parameters outside the blocks that no stage reads.
         stage: Its place in the pipeline, from 0.
     """
@@ -113,8 +119,7 @@ class StageFunction:
         path: Where the model has its blocks.
         folds_encoder: See `LoopSettings`. The cut is chosen without it, since it weighs
             all blocks by the first one.
-        is_estimate: Whether the function is only traced. Equal blocks are then calls of
-            one function, which JAX differentiates only once.
+        is_estimate: Whether the function is only traced.
     """
 
     def __init__(
@@ -129,19 +134,13 @@ class StageFunction:
         self.path, self.num_blocks = path, len(lift_blocks(shapes, path)[BLOCKS])
         layers = select_block(shapes, 0, path)
         self.sections = Sections(function, layers, self.num_blocks, path, folds_encoder)
-        remat = scheme.train.remat
         self.bottleneck = get_bottleneck(scheme)
         self._embed = jax.jit(self.sections.embed)
-        # With `jit`, the blocks that compute the same function share a trace.
-        static = () if self.bottleneck is None else 3
-        self.sections.any_index = 0 if static else np.int32(0)
-        jit = functools.partial(jax.jit, static_argnums=static)
-        block = jit(self.sections.block, inline=True)
-
-        def apply(layers: Params, x: Tree, batch: Batch, kind: Any) -> Tree:
-            return checkpoint_block(lambda x: block(layers, x, batch, kind), remat)(x)
-
-        self._apply_block: Any = jit(apply) if is_estimate else apply
+        self.sections.any_index = 0 if self.bottleneck else np.int32(0)
+        remat = scheme.train.remat
+        self._shared = share_traces(self._run_block, remat, keeps_calls=is_estimate)
+        self._is_estimate = is_estimate
+        self._read_layers: dict[int | None, set[str]] = {}
 
     def __call__(
         self,
@@ -167,16 +166,67 @@ class StageFunction:
 
     def apply_block(self, layers: Params, index: int, x: Tree, batch: Batch) -> Tree:
         """Applies the block at `index`, with any bottleneck just before or after it."""
-        kind: Any = np.int32(index)
-        if self.bottleneck is not None:
-            every = self.bottleneck.every
-            # All blocks in the middle of a segment compute what the second one does.
-            kind = index if index % every in (0, every - 1) else 1
-        return self._apply_block(select_block(layers, index, self.path), x, batch, kind)
+        own = select_block(layers, index, self.path)
+        kind: int | None
+        if self.bottleneck:
+            kind, own = self._move_to_first_like(index, own)
+        else:
+            kind = self._find_kind(index, batch)
+        # Stages hold different layers beside their blocks. Without those that a block
+        # does not read, its arguments have the same types at all stages.
+        if kind not in self._read_layers:
+
+            def run(own: Params, x: Tree, batch: Batch) -> Tree:
+                return self._run_block(kind, (own, batch, np.int32(index)), x)
+
+            self._read_layers[kind] = {*select_read(run, own, x, batch)}
+        own = {name: own[name] for name in own.keys() & self._read_layers[kind]}
+        return self._shared(kind, (own, batch, np.int32(index)), x)
 
     def trace_input(self, batch: Any, block: int = 0) -> Tree:
         """Returns the shapes of the arrays that enter a block, the same for all."""
         return jax.eval_shape(self._embed, {}, None, batch)
+
+    def _run_block(self, kind: int | None, operands: Any, x: Tree) -> Tree:
+        layers, batch, index = operands
+        if self.bottleneck:  # A traced index would make the block read all boundaries.
+            return self.sections.block(layers, x, batch, index=kind)
+        if kind is None or self._is_estimate:
+            return self.sections.block(layers, x, batch, index, kind)
+        # The model then has a branch for each kind, as in a loop, and XLA drops the
+        # others. Without the branches, bf16 would be rounded in other places.
+        return self.sections.block(layers, x, batch, index, np.int32(kind))
+
+    def _find_kind(self, index: int, batch: Batch) -> int | None:
+        """Returns the first block like that at `index`, or None if all are alike."""
+        if not self.sections.block_kinds:
+            self.trace_input(batch)
+        # A loss may call the model several times, and in different ways.
+        forms = [*zip(*filter(any, self.sections.block_kinds), strict=True)]
+        return forms.index(forms[index]) if forms else None
+
+    def _move_to_first_like(self, index: int, layers: Params) -> tuple[int, Params]:
+        """Returns the first block that has bottlenecks around it as this one does.
+
+        The second result has this block's boundaries in the places of that block's.
+        """
+        assert self.bottleneck is not None
+        every = self.bottleneck.every
+        segment, offset = divmod(index, every)
+        last = (self.num_blocks - 1) // every
+        enters = offset == 0 and segment > 0
+        leaves = offset == every - 1 and segment < last
+        if not (enters or leaves):
+            return 0, layers
+        # The first segment starts from the embedding, and the anchors of the last one
+        # may read the head. All others differ only in their weights.
+        like = segment if segment in (0, last) else 1
+        boundaries = {
+            str(like - back): layers[_BOUNDARIES][str(segment - back)]
+            for back in (0, 1)
+            if str(segment - back) in layers[_BOUNDARIES]
+        }
+        return like * every + offset, layers | {_BOUNDARIES: boundaries}
 
 
 @pause_collector()
@@ -255,9 +305,13 @@ def _cut_equal(
     with _trace_for_cpu():
         mesh = jax.sharding.get_abstract_mesh()
         shapes, batches = add_shardings((shapes, batches), jax.P(), mesh)
-        train = StageFunction(loss, shapes, hosted.scheme, task.block_use.path)
+        train = StageFunction(
+            loss, shapes, hosted.scheme, task.block_use.path, is_estimate=True
+        )
         train.sections.check(batches[0])
-    measure = StageFunction(task.measure, shapes, hosted.scheme, train.path)
+    measure = StageFunction(
+        task.measure, shapes, hosted.scheme, train.path, is_estimate=True
+    )
     counts = _recall_counts(hosted, train.num_blocks)
     counts = counts or _count_blocks(hosted, train, shapes, batches[0], plan)
     parts = []
@@ -286,7 +340,8 @@ def _cut_unlike(
             raise NoSectionsError(f"the code after them reads `{min(read)}`")
         paths[index + 1] |= own
     if not (counts := _recall_counts(hosted, count)):
-        flops = [*map(_count_flops, train.slices[1:])]
+        by_kind = {kind: _count_flops(train.slices[kind]) for kind in set(train.kinds)}
+        flops = [by_kind[kind] for kind in train.kinds[1:]]
         load = balance.weigh_work(hosted.axis.size, flops[-1], flops[:-1])
         if hosted.scheme.accelerator:
             stream = min(crossing, key=count_bytes)
@@ -295,8 +350,8 @@ def _cut_unlike(
         counts = balance.balance_unlike(hosted.axis.size, load, sizes)
     parts = []
     for part in _iter_parts(hosted, counts):
-        lengths = sorted(len(train.slices[i].eqns) for i in part.slices)
-        form = crossing[part.blocks.start], crossing[part.blocks.stop], *lengths
+        kinds = sorted(train.kinds[i] for i in part.slices)
+        form = crossing[part.blocks.start], crossing[part.blocks.stop], *kinds
         held = frozenset(x for i in part.slices for x in paths[i])
         parts.append(part._replace(paths=held, form=form))
     return parts
@@ -367,10 +422,7 @@ def _find_read(
     """Returns the paths of the arrays that a stage reads or has in its blocks."""
     with _trace_for_cpu():
         x = function.trace_input(batch)
-    # Outside themselves, all later blocks read what the second does, but for any
-    # bottlenecks between them.
-    short = part if function.bottleneck else part._replace(blocks=part.blocks[:2])
-    _, is_read = _trace_live(functools.partial(function, short), shapes, x, batch)
+    _, is_read = _trace_live(functools.partial(function, part), shapes, x, batch)
     flags = jax.tree.unflatten(jax.tree.structure((shapes, x, batch)), is_read)[0]
     own = tuple(f"{function.path}/{index}/" for index in part.blocks)
     by_path = flatten_mapping(flags, sep="/").items()

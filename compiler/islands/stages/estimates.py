@@ -11,7 +11,7 @@ way, so the peak does not depend on the links. `timing.py` turns the work into t
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import astuple, replace
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -24,7 +24,6 @@ from diamond.compiler.compat import (
     make_abstract_mesh,
     make_mesh,
 )
-from diamond.compiler.islands.stages import like_blocks
 from diamond.compiler.islands.stages.cut import StagePart, find_holders
 from diamond.compiler.islands.stages.delayed import (
     can_defer,
@@ -186,28 +185,15 @@ class StageEstimator:
         self, hosted: HostedPipeline, parts: Sequence[StagePart]
     ) -> list[StageEstimate]:
         """Returns the estimate of each stage, given the result of `cut_model`."""
-        return [self._estimate(hosted, parts, *each) for each in enumerate(parts)]
+        return [self._estimate(hosted, parts, stage) for stage in range(len(parts))]
 
     def _estimate(
-        self,
-        hosted: HostedPipeline,
-        parts: Sequence[StagePart],
-        stage: int,
-        part: StagePart,
+        self, hosted: HostedPipeline, parts: Sequence[StagePart], stage: int
     ) -> StageEstimate:
-        """Estimates one stage. `part` is its entry of `parts`, or a shorter one."""
+        part = parts[stage]
         if (key := (hosted.scheme.replicas, part)) not in self._plans:
             self._plans[key] = plan_stage(hosted, self._task, self._batch_shapes, part)
         _, own, plan = self._plans[key]
-        # Neither a codec's buffers nor XLA's allocation grow evenly with the blocks.
-        is_uneven = self._devices or (self._counts_coding and hosted.num_replicas > 1)
-        path = self._task.block_use.path
-        if not is_uneven and like_blocks.can_shorten(hosted, part, plan, path):
-            lengths = like_blocks.SHORT_LENGTHS
-            shorter = (like_blocks.shorten_part(part, n, path) for n in lengths)
-            short, long = (self._estimate(hosted, parts, stage, x) for x in shorter)
-            estimate = _extend_estimate(short, long, len(part.blocks))
-            return estimate._replace(part=part, plan=plan)
         # Stages in the middle share one trace if their parameters and cuts are alike.
         holders = find_holders(parts)
         tensors = Counter(
@@ -286,29 +272,6 @@ def _select_replica(hosted: HostedPipeline, message: list[Any]) -> list[Any]:
         jax.ShapeDtypeStruct((x.shape[0] // hosted.num_replicas, *x.shape[1:]), x.dtype)
         for x in message
     ]
-
-
-def _extend_estimate(
-    short: StageEstimate, long: StageEstimate, count: int
-) -> StageEstimate:
-    """Returns the figures of `count` blocks, from two stages one block apart."""
-
-    def extend(before: Any, after: Any) -> Any:
-        return after + (count - len(long.part.blocks)) * (after - before)
-
-    programs = {}
-    for name, (work, traffic) in long.programs.items():
-        before, _ = short.programs[name]
-        programs[name] = Work(*map(extend, astuple(before), astuple(work))), traffic
-    return long._replace(
-        programs=programs,
-        temporaries={
-            name: extend(short.temporaries[name], size)
-            for name, size in long.temporaries.items()
-        },
-        sums=extend(short.sums, long.sums),
-        kept=extend(short.kept, long.kept),
-    )
 
 
 class _Call(NamedTuple):

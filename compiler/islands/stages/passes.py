@@ -163,11 +163,12 @@ class StagePasses:
         measure = make_device_measure(context._replace(task=task))
         self._train: StageFunction | SlicedFunction
         self._measure: StageFunction | SlicedFunction
+        is_estimate = isinstance(context.mesh, AbstractMesh)
         if part.form:
-            self._train = SlicedFunction(loss, shapes, task, scheme.train.remat)
-            self._measure = SlicedFunction(measure, shapes, task, "none")
+            remat = scheme.train.remat
+            self._train = SlicedFunction(loss, shapes, task, remat, is_estimate)
+            self._measure = SlicedFunction(measure, shapes, task, None, is_estimate)
         else:
-            is_estimate = isinstance(context.mesh, AbstractMesh)
             make = partial(StageFunction, path=path, is_estimate=is_estimate)
             self._train = make(loss, shapes, scheme, folds_encoder=True)
             self._measure = make(measure, shapes, hosted.scheme)

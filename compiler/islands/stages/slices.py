@@ -10,29 +10,35 @@ An *activation* is a value that depends on both parameters and the batch. It is 
 in one slice, its *home*, and crosses every cut between there and its last reader. Any
 other value, such as a mask or a cast of a weight, is computed by each slice that needs
 it.
+
+Slices with the same code are of one *kind*, and share their trace and their derivative
+(`block_kinds.py`).
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from typing import Any
 
 import jax
+import numpy as np
 from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.compat import (
     dce_jaxpr,
     inline_marked_calls,
+    is_marked_call,
     is_var,
     read_atom,
     run_equations,
 )
 from diamond.compiler.offload.sections import NoSectionsError
+from diamond.compiler.parallelism.layers.block_kinds import is_block_call, share_traces
 from diamond.compiler.parallelism.layers.block_loop import (
+    BLOCK_MARK,
     LoopSettings,
     configure_loop,
     find_marked_block,
 )
-from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.stages.split_backward import collect_inputs
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Batch, Params, Task
@@ -47,6 +53,8 @@ class SlicedTrace:
     Attributes:
         slices: A jaxpr for each slice. Its inputs are only the activations that it
             reads, and its outputs those that later slices read, or the final results.
+        operands: The other variables that each slice reads, such as its weights.
+        kinds: For each slice, the index of the first one with the same code.
         layers: The variable of each of the model's arrays, by its `/`-joined path.
         batch: The variables of the batch's arrays.
         constants: The value of each constant variable.
@@ -78,6 +86,10 @@ class SlicedTrace:
             live = self._sort(x for later in self.slices for x in later.invars)
             outputs = [x for x in live if self._homes[x] == index]
             self.slices.insert(0, self._make_slice(index, outputs))
+        self.operands = [*map(_list_operands, self.slices)]
+        codes = map(_describe_code, self.slices, self.operands)
+        firsts: dict[Hashable, int] = {}
+        self.kinds = [firsts.setdefault(code, at) for at, code in enumerate(codes)]
 
     def list_crossing(self, block: int) -> list[Any]:
         """Returns the variables that cross the cut before a block, or after all."""
@@ -90,8 +102,7 @@ class SlicedTrace:
 
     def list_paths(self, index: int) -> frozenset[str]:
         """Returns the paths of the model's arrays that a slice reads."""
-        own = self.slices[index]
-        read = collect_inputs(own.eqns).union(filter(is_var, own.outvars))
+        read = set(self.operands[index])
         return frozenset(path for path, x in self.layers.items() if x in read)
 
     def _find_homes(self, task: Task, head: int) -> dict[Any, int]:
@@ -158,14 +169,27 @@ class SlicedFunction:
             its result.
         shapes: The shapes of that tree.
         task: The whole model.
-        remat: How blocks are recomputed.
+        remat: How blocks are recomputed, or None if no gradient is taken.
+        is_estimate: Whether the function is only traced.
     """
 
     def __init__(
-        self, function: Function, shapes: Params, task: Task, remat: str
+        self,
+        function: Function,
+        shapes: Params,
+        task: Task,
+        remat: str | None,
+        is_estimate: bool = False,
     ) -> None:
         self._make_trace = partial(SlicedTrace, function, task)
-        self._shapes, self._remat = shapes, remat
+        self._shapes = shapes
+        share = partial(share_traces, _run_slice, keeps_calls=is_estimate)
+        # If several slices read a value, a call around each would add up its gradient
+        # in another order. A checkpoint does so too, so only without one would the
+        # rounding differ from that of the uncut model.
+        keeps_order = remat is not None and not is_estimate
+        self._run_plain = _run_slice if keeps_order else share("none")
+        self._run_block = self._run_plain if remat in (None, "none") else share(remat)
         self._traces: dict[Any, SlicedTrace] = {}
 
     def _trace(self, layers: Params, batch: Any) -> SlicedTrace:
@@ -197,22 +221,56 @@ class SlicedFunction:
         values.update(zip(trace.batch, jax.tree.leaves(batch), strict=True))
         if x is not None:
             values.update(zip(trace.list_crossing(blocks.start), x, strict=True))
-
-        def run(code: Any, inputs: list[Any]) -> list[Any]:
-            own = values | dict(zip(code.invars, inputs, strict=True))
-            run_equations(code.eqns, own)
-            return [read_atom(atom, own) for atom in code.outvars]
-
         for index in part.slices:
             code = trace.slices[index]
-            remat = self._remat if index - 1 in blocks else "none"
+            run = self._run_block if index - 1 in blocks else self._run_plain
+            operands = [values[each] for each in trace.operands[index]]
             inputs = [values[each] for each in code.invars]
-            y = checkpoint_block(partial(run, code), remat)(inputs)
+            y = run(trace.slices[trace.kinds[index]], operands, inputs)
             if code is trace.slices[-1]:
                 return jax.tree.unflatten(trace.result, y)
             y = between(y) if index - 1 in blocks[:-1] else y
             values.update(zip(code.outvars, y, strict=True))
         return [values[each] for each in trace.list_crossing(blocks.stop)]
+
+
+def _run_slice(code: Any, operands: list[Any], inputs: list[Any]) -> list[Any]:
+    values = dict(zip(_list_operands(code), operands, strict=True))
+    values.update(zip(code.invars, inputs, strict=True))
+    run_equations(code.eqns, values, lambda x: is_block_call(x) or is_marked_call(x))
+    return [read_atom(atom, values) for atom in code.outvars]
+
+
+def _list_operands(code: Any) -> list[Any]:
+    """Returns the variables that a slice reads beside activations, in that order."""
+    own = {*code.invars, *(x for equation in code.eqns for x in equation.outvars)}
+    read = [*(x for equation in code.eqns for x in equation.invars), *code.outvars]
+    return [x for x in dict.fromkeys(filter(is_var, read)) if x not in own]
+
+
+def _describe_code(code: Any, operands: list[Any]) -> Hashable:
+    """Returns a key that two slices share only if they compute the same function.
+
+    The body of a call counts by its identity, which JAX's cache of traces preserves.
+    """
+    made = (x for equation in code.eqns for x in equation.outvars)
+    numbers = {x: at for at, x in enumerate([*operands, *code.invars, *made])}
+
+    def describe(atom: Any) -> Hashable:
+        value = numbers[atom] if is_var(atom) else np.asarray(atom.val).tobytes()
+        return atom.aval, value
+
+    equations = tuple(
+        (
+            equation.primitive,
+            tuple(equation.params.items()),
+            tuple(map(describe, equation.invars)),
+            # The other scopes identify collectives and kernels.
+            BLOCK_MARK.sub("", str(equation.source_info.name_stack)),
+        )
+        for equation in code.eqns
+    )
+    return len(operands), equations, tuple(map(describe, code.outvars))
 
 
 def _to_shape(x: Any) -> jax.ShapeDtypeStruct:

@@ -40,6 +40,7 @@ Leaves = list[jax.Array]
 MIN_LOOPED_BLOCKS = 16
 # Smaller arrays cost little to stack, and compile faster so than in a `switch`.
 MAX_STACKED_VALUES = 2**15
+BLOCK_MARK = re.compile(r"diamond_block_(\d+)")
 _CHEAP_OPS = {"add", "sub", "mul", "div", "neg", "max", "select_n", "integer_pow"}
 
 
@@ -74,6 +75,10 @@ class LoopSettings(NamedTuple):
             of a bottleneck after it, which saves work and changes only the rounding.
         marks_blocks: Whether each block is called under `mark_block`, and neither
             looped nor recomputed. Built-in models, whose blocks are equal, ignore it.
+        block_kinds: A model whose blocks differ in their code or their masks sets this
+            for `replace_blocks`. It has, for each block, the first one that is like it.
+        block_kind: The entry of those for `block_index`, if it is known. The index then
+            only seeds random draws. This may be traced too.
     """
 
     is_enabled: bool = True
@@ -83,6 +88,8 @@ class LoopSettings(NamedTuple):
     block_index: Any = 0
     folds_encoder: bool = False
     marks_blocks: bool = False
+    block_kinds: tuple[int, ...] = ()
+    block_kind: Any = None
 
 
 _settings: ContextVar[LoopSettings | None] = ContextVar("block_loop", default=None)
@@ -110,7 +117,7 @@ def mark_block(index: int) -> Any:
 
 def find_marked_block(equation: Any) -> int | None:
     """Returns the index of the block to which an equation of a jaxpr belongs."""
-    found = re.search(r"diamond_block_(\d+)", str(equation.source_info.name_stack))
+    found = BLOCK_MARK.search(str(equation.source_info.name_stack))
     return int(found[1]) if found else None
 
 

@@ -7,12 +7,13 @@ any Flax model do, and whatever the run has asked for then happens there.
 import contextlib
 import functools
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.parallelism.layers.block_kinds import KindFunction, share_traces
 from diamond.compiler.parallelism.layers.block_loop import (
     configure_loop,
     get_loop_settings,
@@ -20,11 +21,28 @@ from diamond.compiler.parallelism.layers.block_loop import (
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.runtime.hub.graphs.graph import Graph, GraphModel, Ref
-from diamond.runtime.hub.graphs.interpreter import LowRank, run_graph
+from diamond.runtime.hub.graphs.interpreter import GATHER, LowRank, run_graph
 from diamond.runtime.hub.graphs.pieces import Chain, Piece, cut_graph, list_pieces
 from diamond.runtime.models.adapters import WeightAdapter
 from diamond.runtime.models.blocks import NoLoopError, apply_blocks
 from diamond.runtime.models.layers import read_kernel
+
+
+class _Kind(NamedTuple):
+    """The static arguments of `run_graph`, which all blocks of one kind share."""
+
+    graph: Graph
+    axes: tuple[str, ...]
+    learned: frozenset[int]
+
+
+class _Operands(NamedTuple):
+    """The other arguments of `run_graph`, with the inputs by their positions."""
+
+    inputs: dict[int, Any]
+    tensors: dict[str, Any]
+    key: jax.Array
+    indices: Any
 
 
 class GraphCall:
@@ -74,12 +92,6 @@ class GraphCall:
             tensors[name] = value
         return tensors
 
-    def _compute(self, piece: Piece, inputs: Any, tensors: Any, indices: Any) -> Any:
-        axes = self._module.pooled_axes
-        return run_graph(
-            piece.graph, inputs, tensors, self._key, axes, indices, piece.learned
-        )
-
     def _update(self, layer: Any, updates: dict[str, Any]) -> None:
         for name, value in () if self._module.deterministic else updates.items():
             find_attribute(layer, name).set_value(value)
@@ -92,22 +104,32 @@ class GraphCall:
         names = piece.tensors + (() if piece.block else self._model.other_tensors)
         tensors = self._read_tensors(layer, piece.block, names)
         inputs = dict(enumerate(map(self._read, piece.reads)))
-        indices = np.array(piece.indices, np.int32)
-
-        def compute(saved: dict[int, Any]) -> Any:
-            return self._compute(piece, [*(inputs | saved).values()], tensors, indices)
-
-        # `remat = offload` moves the arguments of `compute` to the host's memory. They
-        # are therefore the block's activations, and not a mask that all blocks share.
+        # `remat = offload` moves what is saved to the host's memory. That is therefore
+        # the block's activations, and not a mask that all blocks share.
         saved = {
-            at: inputs[at] for at in piece.learned if piece.reads[at].kind == "node"
+            at: inputs.pop(at) for at in piece.learned if piece.reads[at].kind == "node"
         }
+        kind = _Kind(piece.graph, self._module.pooled_axes, piece.learned)
+        indices = np.array(piece.indices, np.int32)
+        operands = _Operands(inputs, tensors, self._key, indices)
         remat = self._module.remat if piece.block else "none"
         scope, names = contextlib.nullcontext(), self._model.main_blocks
+        keeps_call = False
         if get_loop_settings().marks_blocks and piece.block in names:
             scope, remat = mark_block(names.index(piece.block)), "none"
+            # Of several results, some may be no activations, and need not cross a cut.
+            # Only the block's own operations show that.
+            keeps_call = len(piece.writes) == 1
+        # A shared trace would hide the calls of `gather_batch` from the compiler.
+        gathers = any(node.op.startswith(GATHER) for node in piece.graph.nodes)
         with scope:
-            outputs, updates = checkpoint_block(compute, remat)(saved)
+            if piece.block and not gathers:
+                run = functools.partial(_share_kinds(remat, keeps_call), kind, operands)
+            else:
+                run = checkpoint_block(
+                    functools.partial(_run_kind, kind, operands), remat
+                )
+            outputs, updates = run(saved)
         self._update(layer, updates)
         return list(outputs)
 
@@ -115,6 +137,11 @@ class GraphCall:
         """Runs the blocks of a chain, and returns the outputs of the last one."""
         pieces, remat = chain.pieces, self._module.remat
         graphs, index = [piece.graph for piece in pieces], 0
+        settings = get_loop_settings()
+
+        def choose(options: Sequence[Hashable], use: Callable[[Any], Any]) -> Any:
+            known = settings.block_kind
+            return _choose(index if known is None else known, options, use)
 
         def wrap(own_index: Any, apply_block: Callable[[Any], Any], x: Any) -> Any:
             nonlocal index
@@ -129,17 +156,19 @@ class GraphCall:
                 alike = [each if each.graph is graph else piece for each in pieces]
                 # Blocks may differ in their further inputs. For example, some attend
                 # within a window, and get another mask than the rest.
-                inputs = [
-                    x[carried.index(at)]
+                inputs = {
+                    at: x[carried.index(at)]
                     if at in carried
-                    else _choose(index, [each.reads[at] for each in alike], self._read)
+                    else choose([each.reads[at] for each in alike], self._read)
                     for at in range(len(piece.reads))
-                ]
+                }
                 indices = jnp.asarray(np.array([p.indices for p in alike], "i4"))[index]
                 tensors = self._read_tensors(layer, piece.block, piece.tensors)
-                return self._compute(piece, inputs, tensors, indices)
+                kind = _Kind(graph, self._module.pooled_axes, piece.learned)
+                operands = _Operands(inputs, tensors, self._key, indices)
+                return _run_kind(kind, operands, {})
 
-            outputs, updates = _choose(index, graphs, compute)
+            outputs, updates = choose(graphs, compute)
             self._update(layer, updates)
             return list(outputs)
 
@@ -147,10 +176,38 @@ class GraphCall:
         x = [self._read(pieces[0].reads[at]) for at in chain.carried[0]]
         # Without `remat`, a loop would save the activations of both kinds for each
         # block.
-        settings = get_loop_settings()
         is_enabled = settings.is_enabled and (len(set(graphs)) == 1 or remat != "none")
-        with configure_loop(settings._replace(is_enabled=is_enabled)):
+        own = settings._replace(is_enabled=is_enabled, block_kinds=_list_kinds(chain))
+        with configure_loop(own):
             return list(apply_blocks(self._module, layers, call, x, remat, wrap))
+
+
+def _list_kinds(chain: Chain) -> tuple[int, ...]:
+    """Returns for each block the first one with its graph and its further inputs."""
+    forms = [
+        (piece.graph, [ref for at, ref in enumerate(piece.reads) if at not in carried])
+        for piece, carried in zip(chain.pieces, chain.carried, strict=True)
+    ]
+    return tuple(map(forms.index, forms))
+
+
+def _run_kind(kind: _Kind, operands: _Operands, saved: dict[int, Any]) -> Any:
+    inputs = operands.inputs | saved
+    return run_graph(
+        kind.graph,
+        [inputs[at] for at in range(len(inputs))],
+        operands.tensors,
+        operands.key,
+        kind.axes,
+        operands.indices,
+        kind.learned,
+    )
+
+
+# A module is built anew in each trace of its loss, so the functions are kept here.
+@functools.cache
+def _share_kinds(remat: str, keeps_calls: bool) -> KindFunction:
+    return share_traces(_run_kind, remat, keeps_calls=keeps_calls)
 
 
 def find_attribute(layer: Any, name: str) -> Any:
