@@ -8,7 +8,7 @@
 5. The record and the copies name the settings with which each step was trained.
 6. Once faults cease, a recent step and the best again outlive any one disk.
 7. `serve` exits with 0 only if it has the best model, or has said that this is lost.
-   Its log has each evaluation once.
+   Its log has each evaluation once, and each site that it has let go has that model.
 
 `states.py` checks the arrays, and `records.py` the backups of the record.
 `operators.py` requires progress, and that each error is expected and its advice works.
@@ -21,9 +21,10 @@ import json
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.federation.site.progress import ProgressLink
+from diamond.runtime.federation.site.stages.stage import StageSite
 from diamond.runtime.storage.run_layout import format_step_name
 from tests.simulation.disks import read_arrays
-from tests.simulation.scheduler import COORDINATOR
+from tests.simulation.scheduler import COORDINATOR, get_process
 from tests.simulation.states import States
 from tests.simulation.survey import Checkpoint, Survey
 from tests.simulation.training import ARCHIVE_EVERY, parse_scheme
@@ -56,6 +57,7 @@ class Invariants:
         self._completed = set()
         self._archived = set()
         self._instances = set()  # Each host has been seen to keep these checkpoints.
+        self._adapters = {}  # Each stage's host has last ended with these arrays.
 
     @property
     def _settings(self):
@@ -69,6 +71,13 @@ class Invariants:
         self._world.records.observers.append(self._note_record)
         patches.call_after(Journal, "log_event", self._note_event)
         patches.call_before(ProgressLink, "_show_metrics", self._check_shown)
+        patches.call_after(StageSite, "_obtain_adapters", self._note_adapters)
+
+    def _note_adapters(self, site, *_):
+        run = site.spec.job.store.run.final_model
+        [step] = run.list_saved_steps()
+        arrays = read_arrays(run.checkpoints / format_step_name(step))
+        self._adapters[get_process().host] = arrays
 
     def _check_shown(self, link, message):
         is_allowed = message.loss is None or self._settings.num_stages > 1
@@ -237,6 +246,10 @@ class Invariants:
             manifest.check_files(manifest.read_manifest(folder), folder)
             model = read_arrays(folder)
             self._states.check_model(model, checkpoint, may_be_of_one=is_of_one)
+        served = self._world.records.latest["served"] if settings.num_stages > 1 else ()
+        for site in served:
+            adapters = self._adapters[sites[site].host]
+            self._states.check_model(adapters, checkpoint, may_be_of_one=is_of_one)
         later = [x for x in self.survey().find_copied() if x.step > step]
         self._require(not later, f"the copies {later} hide the model")
         self._check_log()

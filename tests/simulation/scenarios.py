@@ -310,8 +310,25 @@ _ROLLBACKS = {
     ),
     "full_disk_at_the_end": _write(
         LOCAL_TEAMS,
-        "site3 sends has model",
+        "site3 sends send model",
         (faults.fill_disk, "site3", 12),
+    ),
+    "broken_download_of_the_adapters": _write(
+        TWO_STAGES,
+        "coordinator sends model",
+        "site1 receives a piece",
+        (faults.kill, "site1"),
+        "a large message goes on",
+        "site1 stores the adapters",
+        starts=[0],
+    ),
+    "site_is_away_for_the_adapters": _write(
+        TWO_STAGES,
+        "coordinator sends model",
+        (faults.kill, "site1", 700),
+        "site0 stores the adapters",
+        "the model has not reached site 1",
+        starts=[0],
     ),
     "direct_routes": _write(
         THREE_STAGES,

@@ -18,6 +18,7 @@ from diamond.runtime.federation.network import transfers
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.stages import neighbors
+from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.training.skipped_batches import NonFiniteError
 from tests.simulation.disks import Disks
 from tests.simulation.network import Network
@@ -83,6 +84,8 @@ class World:
             "read_piece",
             lambda *_: self.note_recovery("a large message goes on"),
         )
+        # The tiny model has no adapters, so its trained layers travel in their place.
+        patches.replace(shares_adapters, lambda spec: True)
         _scale_down_transfers(patches)
 
     def _take_step_time(self, stepper, *_):
@@ -106,6 +109,9 @@ class World:
             self.note_recovery("an upload goes on")
 
     def _note_stored(self, writer, step, *_, **__):
+        if get_process().host != COORDINATOR:
+            self.announce("stores the adapters")
+            return
         self.stored_at = self.scheduler.now
         self.announce(f"stores step {step}")
 

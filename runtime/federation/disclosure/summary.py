@@ -23,6 +23,8 @@ from diamond.runtime.federation.disclosure.stages import (
     count_copy_bytes,
     count_sent_bytes,
 )
+from diamond.runtime.federation.spec.run_spec import count_bytes
+from diamond.runtime.federation.stages.adapters import list_adapters, shares_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.planning.calibration import find_machine
 
@@ -57,6 +59,9 @@ def summarize_stage(
     }
     if whole_run and whole_run.site_disk_bytes:
         rows["disk"] = f"about {format_bytes(whole_run.site_disk_bytes[site])}"
+    if shares_adapters(spec):
+        size = format_bytes(count_bytes(list(list_adapters(spec).values())))
+        rows["result"] = f"every site gets all adapters at the end: {size}"
     source = "this site's" if site in spec.readers else "the"
     rows["who sees"] = f"the coordinator and every site can read all of {source} data"
     if DIRECT in optional:

@@ -9,6 +9,7 @@ either end, only what is missing is sent.
 import math
 import time
 from collections.abc import Iterator
+from functools import cache, partial
 
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.witnesses import take_means
@@ -17,11 +18,13 @@ from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
+from diamond.runtime.federation.copies.adapters import pack_adapters
 from diamond.runtime.federation.copies.partial_copy import PartialCopy
 from diamond.runtime.federation.copies.store import MODEL_HISTORY, CopyStore
 from diamond.runtime.federation.copies.transfers import Source, Upload
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.site_connection import SiteConnection
+from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
 from diamond.runtime.storage import files
@@ -30,13 +33,14 @@ from diamond.runtime.system.notes import as_warning
 
 
 def hand_over_stages(spec: PipelineSpec, handover: Handover, run: RunDirectory) -> None:
-    """Saves the model in `run`. Each site keeps only its stage."""
+    """Saves the model in `run`, and gives any adapters to all sites."""
 
     def collect() -> None:
         with wrap_os_errors(f"the model cannot be stored in {run.path}", RunError):
             _Collection(spec, handover).run()
 
-    handover.run(collect)
+    read = cache(partial(pack_adapters, spec, handover.step, handover.gateway.spool))
+    handover.run(collect, read if shares_adapters(spec) else None)
 
 
 class _Collection:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.job import DivergedError
@@ -20,6 +21,7 @@ from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation.base_model.model_transfer import Fetcher
+from diamond.runtime.federation.copies.adapters import AdapterStore
 from diamond.runtime.federation.copies.protocol import MAX_PIECE_BYTES
 from diamond.runtime.federation.disclosure.stages import (
     COPIES,
@@ -37,6 +39,7 @@ from diamond.runtime.federation.site.stages.trial import try_stage
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.spec.named_device import warn_at_site
 from diamond.runtime.federation.spec.run_spec import count_bytes
+from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.federation.stages.batches import (
     DataDescription,
     check_description,
@@ -47,7 +50,7 @@ from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
 from diamond.runtime.federation.state.results import is_sound
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.storage.run_layout import DISCLOSURES, STAGE
+from diamond.runtime.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.storage.sites import FIRST_STEP
 
 
@@ -214,14 +217,34 @@ class StageSite:
         with links.copies.serving(), links.routes.connecting():
             finish = self._train(links)
             self._state.keep_result(None)
+            if shares_adapters(self.spec):
+                self._obtain_adapters(links, finish)
             links.copies.send(protocol.HasModel(0))
             is_dismissed = isinstance(links.copies.receive(), protocol.Bye)
         require(is_dismissed, "more after the last step")
         self._store.checkpoints.finish_rotation()
-        self._progress.note("the coordinator has the model, and this site only a stage")
+        held = "all adapters" if shares_adapters(self.spec) else "only a stage"
+        self._progress.note(f"the coordinator has the model, and this site {held}")
         self._state.log_evaluations(finish.result)
         self._state.keep_result(finish.result)
         return dict(finish.result)
+
+    def _obtain_adapters(self, links: StageLinks, finish: protocol.Finish) -> None:
+        """Fetches those of all stages, which come once each has handed its own in."""
+        adapters = AdapterStore(self.spec, finish)
+        if adapters.is_complete():
+            return
+        size = format_bytes(adapters.num_bytes)
+        self._progress.note(f"training has ended; waiting for all adapters ({size})")
+        usual_max_bytes = self.max_bytes
+        self.max_bytes += adapters.num_bytes + MAX_INPUTS_BYTES
+        try:
+            links.metered.expect(protocol.Model.kind)
+            links.copies.send(protocol.SendModel())
+            answer = links.copies.receive()
+        finally:
+            self.max_bytes = usual_max_bytes
+        adapters.save(answer)
 
     def _train(self, links: StageLinks) -> protocol.Finish:
         """Trains until the coordinator tells the run's result."""

@@ -131,8 +131,11 @@ def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(
     assert read_status(study.run_dir).state.startswith("finished")
     [sent] = [x for x in report_run(study.run_dir).sections if x.title == "Bytes sent"]
     assert len(sent.table) == 1 + study.num_sites
-    with pytest.raises(SetupError, match="only one stage"):
-        read_run(study.site_dir(1))
+    if name == "lora":
+        study.assert_all_have_the_model_of(study.run_dir)
+    else:
+        with pytest.raises(SetupError, match="only one stage"):
+            read_run(study.site_dir(1))
 
     # Every weight has crossed a link once, unless it is frozen.
     trained = [x for key, x in weights.items() if name != "lora" or "adapter" in key]
