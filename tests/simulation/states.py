@@ -111,7 +111,7 @@ class States:
         saved = self.saved[Checkpoint(step, history)]
         arrays = saved[host] = _copy_arrays(state)
         references = []
-        if self._settings.is_synchronous:
+        if self._settings.is_exact:
             updates = tuple(self.histories[history].updates[:step])
             weights, _ = self._world.training.compute_reference(updates)
             references = [weights]

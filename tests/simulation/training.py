@@ -75,6 +75,7 @@ class Settings:
 
     Attributes:
         rule: The clauses of the block `replicas`.
+        is_coded: Whether each cut and direction of a pipeline has bits of its own.
     """
 
     num_stages: int = 1
@@ -83,6 +84,7 @@ class Settings:
     num_steps: int = 12
     rate: float = 0.02
     keeps_best: bool = True
+    is_coded: bool = False
     file: str = FILES[0]
 
     @property
@@ -94,8 +96,8 @@ class Settings:
         return list(range(EVALUATE_EVERY, self.num_steps + 1, EVALUATE_EVERY))
 
     @property
-    def is_synchronous(self):
-        return "consistency" not in self.rule
+    def is_exact(self):
+        return "consistency" not in self.rule and not self.is_coded
 
     @property
     def has_quorum(self):
@@ -124,9 +126,11 @@ class Settings:
         if self.num_stages > 1:
             axes.append(f"stage = {self.num_stages}")
             count = 2 if self.num_stages == 3 else 1
-            blocks.append(
-                f"parallelism {{ pipeline(microbatches = {count}) over stage }}"
-            )
+            arguments = f"microbatches = {count}"
+            if self.is_coded:
+                bits = [1.5, 3] if self.num_stages == 3 else [2.5]
+                arguments += f", compression = rotated(gradient_bits = {bits})"
+            blocks.append(f"parallelism {{ pipeline({arguments}) over stage }}")
         if axes:
             blocks.append(f"mesh {{ {'; '.join(axes)} }}")
         keep = "keep = best" if self.keeps_best else ""
@@ -162,7 +166,9 @@ LOCAL_QUORUM = dataclasses.replace(
     QUORUM, rule=f"{_LOCAL}; {_QUORUM}", keeps_best=False
 )
 # This run ends between two exchanges, so its model is a mean of unequal replicas.
-LOCAL_TEAMS = dataclasses.replace(LOCAL_QUORUM, rule="consistency = local(every = 3)")
+LOCAL_TEAMS = dataclasses.replace(
+    LOCAL_QUORUM, rule="consistency = local(every = 3)", is_coded=True
+)
 
 
 @functools.cache

@@ -133,7 +133,7 @@ class Statistics(NamedTuple):
     @property
     def scales(self) -> jax.Array:
         """The code of each token's scale."""
-        return self.tokens % jnp.uint8(_NUM_SCALES)
+        return jnp.remainder(self.tokens, jnp.uint8(_NUM_SCALES))
 
 
 class RotatedTokens(NamedTuple):
