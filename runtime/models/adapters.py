@@ -35,7 +35,7 @@ from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.expert_layers import ExpertDense
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
-from diamond.runtime.models.initial_noise import sample_normal_by_keys
+from diamond.runtime.models.initial_noise import draw_keys, sample_normal_by_keys
 from diamond.runtime.models.layers import Dense, PackedParam, transpose_gradient
 from diamond.runtime.models.token_rows import add_token_rows
 
@@ -100,7 +100,7 @@ class WeightAdapter(nnx.Module):
         if weight.torch_role == "transposed":
             b = jax.random.normal(key, b.shape, b.dtype) / math.sqrt(rows)
         else:
-            a = jax.random.normal(key, a.shape, a.dtype) / math.sqrt(a[0].size)
+            a = jax.random.normal(key, a.shape, a.dtype) / math.sqrt(math.prod(columns))
         self.a = nnx.Param(a, dims=weight.dims)
         self.b = nnx.Param(b, dims=weight.dims[:2])
 
@@ -182,7 +182,8 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     # `peft` cannot give one layer both rows and factors.
     tables = add_token_rows(module, config.tokens) if config.tokens else []
     layers = [x for x in _find_targets(module, config.targets) if x not in tables]
-    for path, node in list(nnx.iter_graph(module)):
+    torch_layers = []
+    for path, node in nnx.iter_graph(module):
         weight = vars(node).get("weight") if isinstance(node, nnx.Module) else None
         name = "".join(f"{key}/" for key in path)
         is_matrix = getattr(weight, "torch_role", "") in ("matrix", "transposed")
@@ -191,7 +192,10 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
             and node not in tables
             and is_target(name, config.targets or ["*"])
         ):
-            node.adapter = WeightAdapter(weight, config, rngs.params())
+            torch_layers.append(node)
+    keys = draw_keys(rngs.params, len(torch_layers))
+    for layer, key in zip(torch_layers, keys, strict=True):
+        layer.adapter = WeightAdapter(layer.weight, config, key)
     shapes = [(*x.kernel.shape[: find_input_dims(x)[1]], config.rank) for x in layers]
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
