@@ -103,6 +103,7 @@ ROOMS = {
         "base_model",
         "replicas",
         "stages",
+        "generation",
         "disclosure",
         "copies",
         "decoding",

@@ -187,6 +187,12 @@ class Dense(nnx.Module):
 
         def multiply(x: jax.Array, kernel: jax.Array) -> jax.Array:
             kernel = kernel.reshape(fan_in, -1)
+            # A GPU widens a packed kernel inside a sum, but for a product first writes
+            # all of it to memory. In decoding, that would take most of a token's time.
+            is_decoding = len(x) == 1 and x.dtype == jnp.float32
+            is_packed = isinstance(self.kernel, PackedParam)
+            if is_decoding and is_packed and not is_traced_for_cpu():
+                return (x.T * kernel).sum(axis=0, keepdims=True)
             if fan_in > kernel.shape[1] and is_traced_for_cpu():
                 kernel = transpose_gradient(kernel)
             if self.fp32_output:

@@ -63,7 +63,7 @@ def write_causal_project(root, inner_widths=(5, 5, 5), width=LENGTH):
     return """
         model imported { folder = "base" }
         data text { files = "words.txt"; batch = 2; held_out = 0.1 }
-        train { adapt = lora(rank = 2); optimizer = adam(lr = 0.05); steps = 6 }
+        train { adapt = lora(rank = 2); optimizer = adam(lr = 0.05); steps = 30 }
         mesh { stage = 3 }
         parallelism { pipeline(microbatches = 1) over stage }
     """

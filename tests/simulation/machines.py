@@ -159,6 +159,7 @@ class Coordinator(Machine):
             copy_every=self.world.story.copy_every,
             may_change=self.may_change,
             rebuilds=self.num_rebuilds > 0,
+            stays=self.world.story.stays,
         )
         _, result = serve_sites(settings.load_scheme(), options, progress)
         return result
@@ -181,6 +182,7 @@ class Site(Machine):
             load=parse_scheme,
             ask_consent=lambda *_: "with --yes",
             port=Port(listen=address, address=address) if listens else None,
+            answers=self.world.story.num_askers > 0,
         )
         with raise_on_stop_signals("stopped; the same command joins again"):
             result, _ = join_run(self.invitation, "study", options, progress)

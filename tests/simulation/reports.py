@@ -33,6 +33,7 @@ CAUSES = {
     r"copy of step \d+ failed|cannot be (sent|stored)": (*_DAMAGES, "fill_disk"),
     "so all go back|the best so far, is lost|could supply the model": LOSSES,
     "knows less of the run": ("restore_backup", "lose_all_but_copy", "restore_site"),
+    "a prompt has failed": (),
     "although they should be equal|has not agreed|relayed: it sent": (),
 }
 _ANY = re.compile("|".join([*RECOVERIES, *CAUSES]))

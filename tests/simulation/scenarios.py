@@ -553,4 +553,34 @@ _REPLICAS = {
     ),
 }
 
-SCENARIOS = _COPIES | _RECORD | _ROLLBACKS | _TEAMS | _REPLICAS
+_PROMPTS = {
+    "lost_in_an_answer": _write(
+        THREE_STAGES,
+        "coordinator sends decode$",
+        (faults.silence_link, "site2", 100),
+        "`sample` exits: .* site 2 does not respond",
+        "a prompt is answered",
+        "the sites stay",
+        "coordinator sends decode$",
+        (faults.kill, "site1"),
+        "`sample` exits: .* site 1 lost its connection",
+        "a prompt is answered",
+        starts=[0],
+        listeners=(1,),
+        num_askers=2,
+        stays=True,
+    ),
+    "another_team_answers": _write(
+        QUORUM,
+        "site0 sends decoded",
+        (faults.kill, "site1", 100),
+        "`sample` exits: .* site 1",
+        "site3 sends decoded",
+        "a prompt is answered",
+        starts=[0],
+        step_seconds=6.0,
+        num_askers=1,
+    ),
+}
+
+SCENARIOS = _PROMPTS | _COPIES | _RECORD | _ROLLBACKS | _TEAMS | _REPLICAS

@@ -14,6 +14,7 @@ from functools import partial
 
 from diamond.compiler.collector import pause_collector
 from tests.simulation import faults
+from tests.simulation.askers import Askers
 from tests.simulation.operators import Operator
 from tests.simulation.patches import Patches
 from tests.simulation.training import (
@@ -55,6 +56,8 @@ MOMENTS = [
     "writes record.json",
     "deletes MANIFEST.json",
 ]
+# In a story with askers, one fault strikes at one of these.
+ANSWER_MOMENTS = ["sends pause", "sends decode", "sends decoded", "sends resume"]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -84,6 +87,8 @@ class Story:
     Attributes:
         listeners: The sites that open a port for direct routes.
         restart_seconds: The longest time until a command that has ended is repeated.
+        num_askers: How many people keep prompting the stages.
+        stays: Whether the run is served with --stay.
         faults: Those of a drawn story.
         cues: Those of a written one, as `scenarios.py` describes, like `starts`.
     """
@@ -96,6 +101,8 @@ class Story:
     restart_seconds: float = 2.0
     copy_every: float = 0.0
     best_step: int = 4
+    num_askers: int = 0
+    stays: bool = False
     faults: tuple[Fault, ...] = ()
     cues: tuple = ()
     starts: list[int] | None = None
@@ -106,7 +113,8 @@ class Story:
             f"seed {self.seed}: {settings.num_replicas} x {settings.num_stages} sites "
             f"{{{settings.rule}}}, ports at {list(self.listeners)}, latency "
             f"{self.latency} s, steps of {self.step_seconds} s, copies every "
-            f"{self.copy_every} s, best at step {self.best_step}"
+            f"{self.copy_every} s, best at step {self.best_step}, "
+            f"{self.num_askers} askers{', --stay' * self.stays}"
         )
 
 
@@ -134,7 +142,15 @@ def draw_story(seed):
             seconds=draw.choice(faults.SECONDS),
         )
         drawn.append(fault)
+    # These have their own numbers, so that a story without askers stays the same.
+    draw_askers = random.Random(f"askers {seed}")
+    num_askers = draw_askers.choice([0, 0, 0, 1, 2]) if settings.num_stages > 1 else 0
+    if num_askers:
+        moment = draw_askers.choice(ANSWER_MOMENTS)
+        drawn[0] = dataclasses.replace(drawn[0], moment=moment, delay=0.0)
     return Story(
+        num_askers=num_askers,
+        stays=num_askers > 0 and draw_askers.random() < 0.4,
         seed=seed,
         settings=settings,
         listeners=tuple(site for site in sites if draw.random() < 0.7),
@@ -181,9 +197,11 @@ def play(story, training):
         world.install(patches)
         operator = Operator(world)
         operator.invariants.install(patches)
+        askers = Askers(operator)
+        askers.install(patches)
 
         try:
-            world.scheduler.run(partial(_direct, operator, story))
+            world.scheduler.run(partial(_direct, operator, askers, story))
         except Violation as violation:
             failure = str(violation)
         except Exception as error:
@@ -193,8 +211,10 @@ def play(story, training):
     return Outcome(story, world.lines, world.counts, failure)
 
 
-def _direct(operator, story):
+def _direct(operator, askers, story):
     world = operator.world
+    if story.stays:
+        world.scheduler.spawn(askers.end_stay)
     for fault in story.faults:
         world.scheduler.spawn(partial(_inflict, operator, fault))
     cues = list(story.cues)

@@ -95,6 +95,12 @@ _STAGE_WARNING = (
     is_flag=True,
     help="Connect only to the coordinator, even if a neighbor offers an address.",
 )
+@click.option(
+    "--answer/--no-answer",
+    default=None,
+    help="Whether this stage of a language model computes for `diamondc sample` at the "
+    "coordinator. By default it does, unless it has agreed to this run without that.",
+)
 @upload_limit
 @options.heartbeat
 @options.profile
@@ -114,6 +120,7 @@ def join(
     listen: str | None,
     address: str | None,
     relay_only: bool,
+    answer: bool | None,
     upload_limit: float,
     heartbeat_timeout: int,
     profile: bool,
@@ -223,6 +230,7 @@ def join(
         profiles=profile,
         port=port,
         is_relayed=relay_only,
+        answers=answer,
         force_exit=exit_with_failure,
         upload_limit=upload_limit,
     )

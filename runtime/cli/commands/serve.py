@@ -114,6 +114,12 @@ from diamond.runtime.storage.run_layout import split_checkpoint
     "uploads, but a lost disk costs more steps. By default, each copy follows the last "
     "as soon as there is a newer checkpoint.",
 )
+@click.option(
+    "--stay",
+    is_flag=True,
+    help="Keep the stages of a language model after the last step, so that they answer "
+    "`diamondc sample` until Ctrl-C. For a run that has ended, the sites join again.",
+)
 @options.overrides
 @plugins
 @options.output_format
@@ -133,6 +139,7 @@ def serve(
     heartbeat_timeout: int,
     patience: float,
     copy_every: int,
+    stay: bool,
     overrides: tuple[str, ...],
     output_format: str,
     tensorboard: bool,
@@ -235,6 +242,7 @@ def serve(
             timeout=heartbeat_timeout,
             patience=patience,
             copy_every=60 * copy_every,
+            stays=stay,
             refits=refit,
             rebuilds=rebuild,
             branch_from=branch_from,
@@ -260,6 +268,7 @@ def _list_site_arguments(
     """Returns the options of the `join` that `--site` starts."""
     arguments = [
         "--yes",
+        "--answer",
         f"--data-root={root}",
         f"--out={name_site_directory(run_dir, site)}",
         f"--heartbeat={heartbeat_timeout}",

@@ -35,6 +35,8 @@ from diamond.runtime.federation.coordinator.stages.base_pins import (
     pin_stage,
 )
 from diamond.runtime.federation.coordinator.stages.group_watch import GroupWatch
+from diamond.runtime.federation.generation.protocol import Decoded, OfferDecoding
+from diamond.runtime.federation.generation.relay import TextRelay
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.expectations import (
     EXPECT_INVENTORY,
@@ -66,7 +68,7 @@ def check_numbers(message: Message) -> None:
     # A NaN must travel on to the last stage, which finds it in the loss. An update for
     # the other replicas may be on its way before that has happened. A whole replica
     # sends its updates as pieces, which are checked.
-    if not isinstance(message, StageMessage | Contribute):
+    if not isinstance(message, StageMessage | Contribute | Decoded):
         check_finite(message)
 
 
@@ -95,6 +97,7 @@ class SiteGateway:
         connections: The open connections, by number.
         metrics: Tells the sites how training is going.
         group: Follows the sites, if they are the stages of a pipeline.
+        text_relay: Has them generate text, once a language model's run is planned.
         record: The run's record, which `transport.py` and `handover.py` use too.
         label: Formats sites' numbers with their names. The names are shown only to the
             coordinator's user, and other sites do not learn them.
@@ -135,6 +138,7 @@ class SiteGateway:
         self._lock = threading.Lock()
         hosted = find_served_pipeline(scheme, num_sites)
         self.group = GroupWatch(hosted) if hosted else None
+        self.text_relay: TextRelay | None = None
         self.metrics = MetricsFeed(shares_loss=hosted is not None)
         self._questions = questions_class(
             scheme=scheme,
@@ -198,6 +202,8 @@ class SiteGateway:
             self.send(waiting, answer)
         if answers:
             return None  # The caller must plan the run before it takes a SiteReady.
+        if self.text_relay:
+            self.text_relay.tick()
         event = self.hub.receive(timeout)
         if event is None:
             return None
@@ -215,6 +221,8 @@ class SiteGateway:
             # A site that reports a failure may hang up before the hub drops it. The
             # reported failure is then a better reason than the closed connection.
             reason = connection.dropped_for or content
+            if self.text_relay:
+                self.text_relay.note_loss(connection, reason)
             if connection.saved is not None:
                 return connection, reason
             self.note(f"site {self.label(site)} {reason}")
@@ -228,6 +236,8 @@ class SiteGateway:
             check_numbers(message)
             if self.group:
                 self.group.note_received(connection, message, self.hub)
+            if self.text_relay:
+                self.text_relay.receive(connection, message)
             return None if self._handle(connection, message) else (connection, message)
         except ValueError as error:
             self.drop(connection, str(error))
@@ -256,6 +266,8 @@ class SiteGateway:
             message = self.metrics.annotate(message, connection.number)
         if self.group:
             self.group.note_sent(connection, message)
+        if self.text_relay:
+            self.text_relay.note_sending(connection, message)
         if (
             isinstance(message, Train)
             and (old := connection.last_instruction) is not None
@@ -266,9 +278,10 @@ class SiteGateway:
         self.hub.send(connection.number, message)
 
     def dismiss(self, connection: SiteConnection) -> None:
-        """Lets a site go. It is recorded as served once it has left in order."""
+        """Lets a site go or stay. It counts as served once it has left in order."""
         connection.is_dismissed = True
-        self.send(connection, protocol.Bye())
+        if not (self.text_relay and self.text_relay.keep(connection)):
+            self.send(connection, protocol.Bye())
 
     def drop(self, connection: SiteConnection, reason: str) -> None:
         """Ends a connection. The user sees `reason` after the words "site N"."""
@@ -372,6 +385,8 @@ class SiteGateway:
         match message:
             case protocol.StepTimes() | protocol.OfferAddress() | protocol.Routes():
                 pass  # Only `group` needs them.
+            case OfferDecoding() | Decoded():
+                pass  # Only `text_relay` needs them.
             case protocol.Fail("overflow") if (
                 self.group and connection.saved is not None
             ):

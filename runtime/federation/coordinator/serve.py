@@ -47,6 +47,10 @@ from diamond.runtime.federation.coordinator.serving import (
     choose_serving,
     recall_hosts,
 )
+from diamond.runtime.federation.coordinator.stages.sampling import (
+    CANNOT_STAY,
+    offer_sampling,
+)
 from diamond.runtime.federation.coordinator.transport import TransportSettings
 from diamond.runtime.federation.copies.fetched import has_copy
 from diamond.runtime.federation.messages import protocol
@@ -109,6 +113,7 @@ class ServeOptions:
         rebuilds: Whether to recover the record from the sites, if there is none.
         run: The result of `open_run` for `run_dir`, if the caller holds it already.
         on_listening: Gets the address whenever the port has been opened.
+        stays: Whether to keep the stages for `sample` after the end, until a signal.
     """
 
     root: Path
@@ -127,6 +132,7 @@ class ServeOptions:
     rebuilds: bool = False
     run: RunDirectory | None = None
     on_listening: Callable[[Address], None] = lambda address: None
+    stays: bool = False
 
 
 class _PauseError(Exception):
@@ -164,6 +170,8 @@ def serve_sites(
     serving = _choose_serving(scheme, options)
     if options.refits and not find_regime(scheme.model).step_reads_all_rows:
         raise SetupError("--refit is for learning by sums: raise `steps` to train on")
+    if options.stays and serving.hosted is None:
+        raise SetupError(CANNOT_STAY)
     accepts_loss = options.may_change
     while True:
         try:
@@ -293,6 +301,8 @@ def _serve(
             advice += ", and with --branch-from"
         elif record.result is not None and asks_for_data:
             advice = "the run has ended, and goes on if they join with other data"
+        elif record.result is not None and options.stays:
+            advice = "each repeats its `diamondc join`, to answer `diamondc sample`"
         elif record.result is not None:
             advice = "only the model is left to hand over"
         elif record.saved and spec:
@@ -320,6 +330,11 @@ def _serve(
         elif asks_for_data and record.result is not None:
             progress.note("the data has not changed, so no step is left")
         spec = spec or _plan(serving, record, options, progress)
+        stack.enter_context(
+            offer_sampling(
+                spec, gateway, stays=options.stays, patience=options.patience
+            )
+        )
         if record.result is None:
             start = start or _plan_start(serving, spec, record, options, progress)
             record.meta = spec.meta
@@ -347,7 +362,9 @@ def _serve(
         BaseCopy(
             scheme=scheme, root=options.root, run=run, offered=base, note=progress.note
         ).recheck(may_lack)
-        handover = Handover(spec, gateway, lambda: bool(signals), options.patience)
+        handover = Handover(
+            spec, gateway, lambda: bool(signals), options.patience, stays=options.stays
+        )
         serving.hand_over(spec, handover, run)
         if not record.has_model:
             raise explain_missing_model(record.result, signals)
@@ -484,6 +501,8 @@ def _train(
             raise _make_interruption(record, signals[0])
         if signals and not is_stopping:
             is_stopping = True
+            if gateway.text_relay:
+                gateway.text_relay.fail("`diamondc serve` is being stopped")
             progress.note(
                 "stopping once all sites have saved; a second Ctrl-C exits at once, "
                 "and loses the steps since the last checkpoint"

@@ -69,6 +69,7 @@ class JoinOptions:
         is_relayed: Whether the user declines all direct routes.
         force_exit: Ends the process from any thread, if the training thread hangs.
         upload_limit: The most bits that the site sends in a second, on all routes.
+        answers: Whether a stage answers prompts, or None to go by its consent so far.
     """
 
     root: Path
@@ -87,6 +88,7 @@ class JoinOptions:
     is_relayed: bool = False
     force_exit: Callable[[Failure], None] = lambda failure: None
     upload_limit: float = math.inf
+    answers: bool | None = None
 
 
 class SiteState:
@@ -138,6 +140,7 @@ class SiteState:
             options.who,
             options.port,
             is_relayed=options.is_relayed,
+            answers=options.answers,
         )
         self.stack = stack.enter_context(contextlib.ExitStack())
         self.tokenizer: str | None = None

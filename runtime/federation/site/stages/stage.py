@@ -24,11 +24,15 @@ from diamond.runtime.federation.base_model.model_transfer import Fetcher
 from diamond.runtime.federation.copies.adapters import AdapterStore
 from diamond.runtime.federation.copies.protocol import MAX_PIECE_BYTES
 from diamond.runtime.federation.disclosure.stages import (
+    ANSWERS,
     COPIES,
     list_stage_disclosures,
 )
 from diamond.runtime.federation.disclosure.statement import Preview
+from diamond.runtime.federation.generation.protocol import OfferDecoding, Stay
+from diamond.runtime.federation.generation.responder import Responder
 from diamond.runtime.federation.messages import protocol
+from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import refuse, require
 from diamond.runtime.federation.site.guard import FinishedError, receive_answer
 from diamond.runtime.federation.site.meter import MeteredLink
@@ -48,7 +52,7 @@ from diamond.runtime.federation.stages.batches import (
 from diamond.runtime.federation.stages.capacity import check_room
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
-from diamond.runtime.federation.state.results import is_sound
+from diamond.runtime.federation.state.results import get_model_step, is_sound
 from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.storage.sites import FIRST_STEP
@@ -164,7 +168,6 @@ class StageSite:
 
     Attributes:
         spec: The planned run.
-        max_bytes: The most that the arrays of a message to this site can have.
     """
 
     def __init__(
@@ -190,8 +193,11 @@ class StageSite:
         self._store = SiteStore(store, self._own, spec.job.hosted.scheme)
         forms = spec.message_schedule.list_forms(site)
         posted = max(count_bytes(x) for form in forms for x in form.choices)
-        self.max_bytes = max(posted, spec.count_result_bytes(self._stage))
-        self.max_bytes = max(self.max_bytes, MAX_PIECE_BYTES)
+        self._max_bytes = max(posted, spec.count_result_bytes(self._stage))
+        self._max_bytes = max(self._max_bytes, MAX_PIECE_BYTES)
+        self._responder = None
+        if ANSWERS in state.dialog.optional:
+            self._responder = Responder(spec, self._stage, state.progress.note)
         state.prepare_checkpoints(self._store.discard)
         state.description = spec.description
         start = self._store.recover(may_have_other_data=FIRST_STEP in spec.description)
@@ -211,17 +217,24 @@ class StageSite:
         warm_up = partial(warm_up_stage, spec.job, self._program)
         state.start_up(self._own, self._store.load, warm_up, is_stage=True)
 
+    @property
+    def max_bytes(self) -> int:
+        """The most that the arrays of a message to this site can have."""
+        return max(self._max_bytes, self._responder.max_bytes if self._responder else 0)
+
     def attend(self, link: MeteredLink) -> dict[str, Any]:
         """Trains to the end, hands the stage in, and returns the run's result."""
         links = stack_stage_links(link, self.spec, self._state, self._store)
         with links.copies.serving(), links.routes.connecting():
+            if self._responder:
+                self._responder.reset()
+                link.send(OfferDecoding())
             finish = self._train(links)
             self._state.keep_result(None)
             if shares_adapters(self.spec):
                 self._obtain_adapters(links, finish)
             links.copies.send(protocol.HasModel(0))
-            is_dismissed = isinstance(links.copies.receive(), protocol.Bye)
-        require(is_dismissed, "more after the last step")
+            self._await_bye(links.copies, finish)
         self._store.checkpoints.finish_rotation()
         held = "all adapters" if shares_adapters(self.spec) else "only a stage"
         self._progress.note(f"the coordinator has the model, and this site {held}")
@@ -236,15 +249,27 @@ class StageSite:
             return
         size = format_bytes(adapters.num_bytes)
         self._progress.note(f"training has ended; waiting for all adapters ({size})")
-        usual_max_bytes = self.max_bytes
-        self.max_bytes += adapters.num_bytes + MAX_INPUTS_BYTES
+        usual_max_bytes = self._max_bytes
+        self._max_bytes += adapters.num_bytes + MAX_INPUTS_BYTES
         try:
             links.metered.expect(protocol.Model.kind)
             links.copies.send(protocol.SendModel())
             answer = links.copies.receive()
         finally:
-            self.max_bytes = usual_max_bytes
+            self._max_bytes = usual_max_bytes
         adapters.save(answer)
+
+    def _await_bye(self, link: Link, finish: protocol.Finish) -> None:
+        """Returns once the site may leave, and answers any prompts until then."""
+        message = link.receive()
+        if not (self._responder and isinstance(message, Stay)):
+            require(isinstance(message, protocol.Bye), "more after the last step")
+            return
+        step = get_model_step(finish.result)
+        state = None
+        if CheckpointId(step, finish.history) in self._store.list_histories():
+            state = self._store.restore(step, skips_exchanges=True)
+        self._responder.answer_until_bye(link, step, state)
 
     def _train(self, links: StageLinks) -> protocol.Finish:
         """Trains until the coordinator tells the run's result."""
@@ -252,7 +277,12 @@ class StageSite:
         site = self._site
         progress = self._progress
         duties = partial(
-            SiteStageDuties, spec, self._store, lambda: links.guard.history, progress
+            SiteStageDuties,
+            spec,
+            self._store,
+            lambda: links.guard.history,
+            progress,
+            responder=self._responder,
         )
         member = make_stage_member(spec.job, site, duties, self._state.profiler)
         # A new connection would send all stages back to a checkpoint. But a site that
