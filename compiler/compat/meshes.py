@@ -56,7 +56,7 @@ def make_abstract_mesh(
     `device` is the kind of device to trace for, by default that of this machine.
     """
     # Starting the backend here would fix the number of virtual devices too early.
-    if device is None and _is_backend_known_to_run():
+    if device is None and is_backend_known_to_run():
         # JAX's tracing caches are keyed by the mesh, including its kind of device. With
         # the real kind, compiling a step reuses the operations traced for its plan.
         device = Mesh(jax.devices()[:1], ("device",)).abstract_mesh.abstract_device
@@ -69,7 +69,7 @@ def make_abstract_mesh(
     )
 
 
-def _is_backend_known_to_run() -> bool:
+def is_backend_known_to_run() -> bool:
     """Returns whether JAX says that it has started a backend, without starting one."""
     if needs_fallback(Fallback.SECOND_TRACE):
         return False

@@ -121,6 +121,14 @@ class FrozenWeights:
     def __contains__(self, name: str) -> bool:
         return name in self._ranks
 
+    def recognize(self, arrays: Arrays, reference: Reference) -> None:
+        """Spares `split` from hashing arrays that were just read from `reference`."""
+        frozen = {name: x for name, x in arrays.items() if name in self}
+        # Other parameters may have been frozen when the step was saved.
+        if frozen.keys() == set(reference.leaves):
+            self._reference = reference
+            self._hashed = {name: weakref.ref(x) for name, x in frozen.items()}
+
     def split(self, arrays: Arrays) -> tuple[Reference, Arrays]:
         """Returns a step's reference, and views of the arrays that it refers to."""
         frozen = {name: x for name, x in arrays.items() if name in self}

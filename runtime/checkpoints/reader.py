@@ -85,6 +85,7 @@ class CheckpointReader:
         self._peers = self._home.on_each_disk(peers)
         # These frozen weights are in memory already, by the name of their directory.
         self._held: dict[str, Arrays] = {}
+        self._trusted_frozen: str | None = None  # Its files have just been verified.
 
     def path(self, step: int) -> Path:
         """Returns the directory for `step`, whether or not it exists."""
@@ -304,7 +305,8 @@ class CheckpointReader:
         manifest.check_files(saved, self.path(step))
         if name := frozen.read_reference(saved).directory:
             self._fetch(self.directory / name)
-            frozen.verify(self.directory / name, reads_files=name not in self._held)
+            is_known = name in self._held or name == self._trusted_frozen
+            frozen.verify(self.directory / name, reads_files=not is_known)
 
     def verify_collectively(self, step: int, abstract: Any = None) -> Records:
         """Waits for rank 0 to verify a step, and then calls `read_records`."""

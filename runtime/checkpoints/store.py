@@ -126,6 +126,22 @@ class CheckpointStore(CheckpointReader):
                 self._warn(f"`{reference.directory}` was damaged, and is written again")
         return self._peers.run_on_first(self._recover)
 
+    def restore_recovered(self, step: int, abstract: Any) -> Any:
+        """Like `restore`, for the step that `recover` has just verified.
+
+        Its frozen weights may have many gigabytes. They are not hashed again, neither
+        now nor for the next save.
+        """
+        reference = self._read_reference(step)
+        self._trusted_frozen = reference.directory
+        try:
+            state = self.restore(step, abstract)
+        finally:
+            self._trusted_frozen = None
+        self._intact_frozen = reference.directory
+        self._frozen.recognize(leaves.to_arrays(state), reference)
+        return state
+
     def hold_frozen(self, params: Any) -> None:
         """Has `restore` reuse these frozen parameters, or with None releases them.
 

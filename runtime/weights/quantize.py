@@ -1,21 +1,29 @@
-"""Packs stored weights while they are loaded, a few rows at a time.
+"""Packs stored weights while they are loaded, a few rows on each core at a time.
 
-NumPy does this, and not a device. Every site of a run, and whoever later exports it
-from another copy of the pretrained model, must get the same codes to the last bit.
+The host does this, and no accelerator. Every site of a run, and whoever later exports
+it from another copy of the pretrained model, must get the same codes to the last bit.
 """
 
+import contextlib
 import math
 from typing import Any
 
+import jax
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.compiler.compat.meshes import is_backend_known_to_run
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
+from diamond.compiler.step.lookups import find_host
+from diamond.runtime.weights.chunks import run_on_all_cores
+from diamond.runtime.weights.compiled_nf4 import quantize_nf4
 from diamond.runtime.weights.lazy import LazyJoin, LazyStack, LazyTensor, release_pages
 
 # Quantizing passes over its values many times, so they should stay in a core's cache.
 _CHUNK_VALUES = 2**17
-_CHUNKS_IN_MEMORY = 64
+# Compiled loops pass over them only twice, but each call costs more.
+_COMPILED_CHUNK_VALUES = 2**21
+_VALUES_IN_MEMORY = 2**23
 
 
 def pack_lazily(tensor: LazyTensor, packing: Packing) -> LazyTensor:
@@ -36,6 +44,16 @@ def pack_lazily(tensor: LazyTensor, packing: Packing) -> LazyTensor:
     is_later = tensor.dim - len(tensor.shape) > packing.dim
     inner = packing._replace(dim=packing.dim + is_later)
     return LazyStack([pack_lazily(x, inner) for x in tensor.tensors], tensor.dim)
+
+
+def _find_started_cpu() -> jax.Device | None:
+    """Returns JAX's CPU, unless that would start JAX or `JAX_PLATFORMS` omits it.
+
+    An export must not occupy a GPU, or fix the number of devices for its caller.
+    """
+    with contextlib.suppress(ValueError):
+        return find_host() if is_backend_known_to_run() else None
+    return None
 
 
 class _PackedTensor:
@@ -72,22 +90,33 @@ class _PackedTensor:
         tensor, packing = self._tensor, self._packing
         outputs = packing.order_dims(len(self.shape))[: -packing.input_dims]
         num_rows = math.prod(self.shape[dim] for dim in outputs)
+        chunk_values = _CHUNK_VALUES
         if self.format == packing.format:
             read_codes = tensor.read_codes
         else:
             matrix = packing.to_rows(np.asarray(tensor[()]))
+            cpu = None
+            if packing.format == "nf4" and matrix.size >= _COMPILED_CHUNK_VALUES:
+                cpu = _find_started_cpu()
+            if cpu:
+                chunk_values = _COMPILED_CHUNK_VALUES
 
             def read_codes(rows: slice, step: int) -> Any:
+                if cpu:
+                    return quantize_nf4(matrix[rows], step, cpu)
                 return quantize(packing.format, matrix[rows], step)
 
         # A chunk must end where a group of values with one scale does.
         unit = FORMATS[packing.format].group // packing.block
-        count = unit * -(-_CHUNK_VALUES * num_rows // (unit * math.prod(tensor.shape)))
+        count = unit * -(-chunk_values * num_rows // (unit * math.prod(tensor.shape)))
         packed = np.empty((num_rows, math.prod(self.shape) // num_rows), np.uint8)
-        for start in range(0, num_rows, count):
+
+        def pack_chunk(start: int) -> None:
             rows = slice(start, min(start + count, num_rows))
             packed[rows] = packing.join_blocks(*read_codes(rows, packing.block))
             # What has been read of the file would otherwise count as this process's.
-            if start // count % _CHUNKS_IN_MEMORY == 0:
+            if start // count % (_VALUES_IN_MEMORY // chunk_values) == 0:
                 release_pages(tensor)
+
+        run_on_all_cores(pack_chunk, range(0, num_rows, count))
         return packed

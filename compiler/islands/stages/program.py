@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from diamond.compiler.collector import pause_collector
 from diamond.compiler.compat import compile_on_call, get_compiler_options
 from diamond.compiler.islands.collectives import Contribution, loop_back
 from diamond.compiler.islands.island import Group, Island
@@ -159,19 +160,6 @@ class StageProgram:
         self._arguments = hosted, task, batch_shapes, devices
         self._smaller: dict[Any, StageProgram] = {}
 
-    def adopt_compiled(self, other: "StageProgram") -> None:
-        """Takes over all that another program of this stage has traced and compiled.
-
-        The two may differ only in how they load their weights.
-        """
-        self.passes = other.passes
-        self.make_sums = other.make_sums
-        self.measure = other.measure
-        self.host_memory = other.host_memory
-        self._forward = other._forward
-        self._backward = other._backward
-        self._split = other._split
-
     def resize(self, group: Group) -> "StageProgram":
         """Returns the program of this stage if only the replicas of `group` train."""
         hosted, task, shapes, devices = self._arguments
@@ -297,6 +285,7 @@ class StageProgram:
                 rules[bound.rule_key] = split(args, 0, None)
         return states._replace(rules=rules)
 
+    @pause_collector()
     def compile_passes(self, batch: Any) -> int:
         """Compiles both passes without a state, and returns what a microbatch keeps.
 
@@ -319,25 +308,15 @@ class StageProgram:
     def warm_up(self, state: State, batch: Any, num_waiting: int = 1) -> None:
         """Compiles all that training needs, by running it alone. Donates `state`.
 
-        `num_waiting` microbatches go forward before the first goes backward.
+        `num_waiting` microbatches go forward before the first goes backward. With 0,
+        the passes are compiled without being run.
         """
         communicate = partial(loop_back, len(self.island.full_group))
         state = self.island.start_exchanges(state, int(state.step))
-        batches = self.split_batch(batch, 0, communicate)
-        where = (state.params, state.variables), batches, np.int32(0)
-        inputs, answer = self._make_blank_messages(batches)
-        sums = self.make_sums()
-        waiting = [
-            jax.block_until_ready(self.forward(*where, inputs))[1]
-            for _ in range(0 if self.part.is_last else num_waiting)
-        ]
-        kept = self.host_memory.fetch(waiting[0]) if waiting else []
-        arguments = sums, *where, inputs, kept, answer
-        if self.island.program.executables.platform != "cpu":
-            traced = jax.jit(self.passes.backward).trace(*arguments)
-            warn_of_slow_attention(traced.jaxpr.jaxpr)
-        jax.block_until_ready(self.backward(*arguments))
-        del where, sums, waiting, kept, arguments
+        if num_waiting:
+            self._run_blank_passes(state, batch, num_waiting)
+        else:
+            self.compile_passes(batch)
         for due in list_step_variants(self._context.plan):
             state, gradients, square = self.reduce(
                 state, self.make_sums(), 0, communicate, due
@@ -352,6 +331,23 @@ class StageProgram:
             state = state._replace(**arrays._asdict())
             del call, gradients, arrays, sent  # The next turn needs their memory.
             jax.block_until_ready(state.params)
+
+    def _run_blank_passes(self, state: State, batch: Any, num_waiting: int) -> None:
+        communicate = partial(loop_back, len(self.island.full_group))
+        batches = self.split_batch(batch, 0, communicate)
+        where = (state.params, state.variables), batches, np.int32(0)
+        inputs, answer = self._make_blank_messages(batches)
+        sums = self.make_sums()
+        waiting = [
+            jax.block_until_ready(self.forward(*where, inputs))[1]
+            for _ in range(0 if self.part.is_last else num_waiting)
+        ]
+        kept = self.host_memory.fetch(waiting[0]) if waiting else []
+        arguments = sums, *where, inputs, kept, answer
+        if self.island.program.executables.platform != "cpu":
+            traced = jax.jit(self.passes.backward).trace(*arguments)
+            warn_of_slow_attention(traced.jaxpr.jaxpr)
+        jax.block_until_ready(self.backward(*arguments))
 
     def trace_collectives(
         self, due: DueExchanges

@@ -32,7 +32,7 @@ def ask_for_host(link: Link) -> int:
 def warm_up_stage(
     job: StageJob, program: StageProgram, init: Callable[[], State] | None = None
 ) -> None:
-    """Compiles a stage's program by running it, so that its first step delays nobody.
+    """Compiles a stage's program, so that its first step delays nobody.
 
     This uses up an initial state, which `init` returns if it is given. Its frozen
     weights stay loaded for the states that follow.
@@ -49,8 +49,11 @@ def warm_up_stage(
 
     with wrap_value_errors():
         limit_kept_memory(sum(x.nbytes for x in find_frozen_tensors(own.plan)))
+        # An accelerator loads its kernels in their first run. On a CPU, that run would
+        # only take as long as a step.
+        num_waiting = 0 if own.executables.platform == "cpu" else 1
         # No variable here has the state, whose arrays the warm-up frees as it goes.
-        program.warm_up((init or load)(), job.read_shard(0))
+        program.warm_up((init or load)(), job.read_shard(0), num_waiting)
 
 
 def make_stage_member(

@@ -13,11 +13,12 @@ The coordinator of a pipeline may lack files of weights, and offers digests of t
 
 import hashlib
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, parse_settings, read_config
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
@@ -130,6 +131,7 @@ class BaseCopy:
         *,
         may_lack: bool = False,
         has_trained: bool = False,
+        may_defer: bool = False,
     ) -> dict[str, str] | None:
         """Compares and pins any pretrained parameters, and returns their digests.
 
@@ -137,12 +139,31 @@ class BaseCopy:
             unread: The parameters to leave out, since only other stages hold them.
             may_lack: Whether to leave out those whose files are missing, too.
             has_trained: Whether the pin holds even if this machine has no checkpoint.
+            may_defer: Whether to return None if large files would have to be read that
+                are about to be loaded. The caller must then use `load_and_check`.
         """
         if not has_base(self.scheme, self.root):
             return None
         if may_lack:
             unread = {*unread, *Shards(self.scheme, self.root).list_absent()}
         weights = BaseWeights(self.scheme, self.root, self.note, unread)
+        # A stage with a checkpoint loads that, and not these files.
+        if may_defer and not self.run.list_saved_steps() and weights.list_unhashed():
+            return None
+        return self._compare(weights, has_trained=has_trained)
+
+    def load_and_check(
+        self, load: Callable[[], State], unread: Collection[str]
+    ) -> tuple[State, dict[str, str] | None]:
+        """Returns the results of `load` and `check_weights`, with one pass for both."""
+        if not has_base(self.scheme, self.root):
+            return load(), None
+        weights = BaseWeights(self.scheme, self.root, self.note, unread)
+        with weights.hash_while_loading():
+            state = load()
+        return state, self._compare(weights, has_trained=False)
+
+    def _compare(self, weights: BaseWeights, *, has_trained: bool) -> dict[str, str]:
         if difference := weights.find_difference((self.offered or {}).get(WEIGHTS, {})):
             raise _refuse(difference)
         # All machines may have replaced their copies since this one's checkpoint.

@@ -7,7 +7,7 @@ model is handed over. Planning only traces the stages, and allocates none of the
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from pathlib import Path
@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.collector import pause_collector
 from diamond.compiler.islands.stages.cut import find_holders
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
-from diamond.compiler.step.task import resize_batch
+from diamond.compiler.step.task import Params, resize_batch
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.phases import DataLength
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -48,6 +49,7 @@ from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import BLOCKS_FIELD, FIRST_STEP
 from diamond.runtime.training.schedule import crosses_multiple
+from diamond.runtime.training.session import Session
 
 NamedLayouts = dict[str, tuple[str, tuple[int, ...]]]
 
@@ -64,6 +66,23 @@ class StageModel(NamedTuple):
     frozen: NamedLayouts
 
 
+class _WeightLoader:
+    """A task's `load_weights`, which can take in files that arrive after planning."""
+
+    def __init__(self, session: Session, open_session: Callable[[], Session]) -> None:
+        self._load = session.task.load_weights
+        self._open_session = open_session
+
+    def __call__(self, params: Params) -> Params:
+        assert self._load is not None
+        return self._load(params)
+
+    def reopen(self) -> None:
+        """Opens the files anew, and checks them against the model."""
+        self._load = self._open_session().task.load_weights
+
+
+@pause_collector()
 def plan_stages(
     hosted: HostedPipeline,
     root: Path,
@@ -102,7 +121,11 @@ def plan_stages(
     has_files = has_private_files(scheme)
     options["user_data"] = data if own is None or has_files else own
     options |= {"force_virtual": is_traced, "note": note, "may_lack_shards": True}
-    session = open_joined_session(hosted, root, **options)
+    open_session = partial(open_joined_session, hosted, root, **options)
+    session = open_session()
+    if session.task.load_weights:
+        loader = _WeightLoader(session, open_session)
+        session = replace(session, task=session.task._replace(load_weights=loader))
     session = replace(session, counts_epochs=isinstance(scheme.train.steps, DataLength))
     if has_files:
         # The description keeps the files of replicas that a new cut has left out.
@@ -239,6 +262,13 @@ class PipelineSpec(RunSpec):
     def shards(self) -> Shards:
         """The files of any pretrained weights."""
         return Shards(self.session.scheme, self.session.root)
+
+    def reopen_weights(self) -> None:
+        """Lets the stages load files that were missing when they were planned."""
+        loader = self.session.task.load_weights
+        assert isinstance(loader, _WeightLoader)
+        loader.reopen()
+        vars(self).pop("shards", None)
 
     def describe_files(self, stage: int) -> list[str]:
         """Returns a line with a stage's files of weights, if the model has several."""

@@ -78,6 +78,7 @@ class SiteStore:
         self._place = ReplicaPlace(program)
         self._scheme = scheme
         self._outdated_steps = set[int]()  # those from before a change of settings
+        self._recovered_step: int | None = None
         copies.restore_backups(store.run.checkpoints)
 
     def load(self) -> State:
@@ -93,7 +94,11 @@ class SiteStore:
         # them, and a run may have trained a group before it froze it.
         is_stage = STAGE in self._store.meta and self._store.frozen_tensors
         if step and is_stage and self.checkpoints.matches(step, abstract):
-            executables.hold_base(self.checkpoints.restore(step, abstract))
+            read = self.checkpoints.restore_recovered
+            if step != self._recovered_step:
+                read = self.checkpoints.restore
+            executables.hold_base(read(step, abstract))
+        self._recovered_step = None  # The disk may have changed by the next call.
         state: State = self._place.init()
         self._hold_base(state)
         self._store.allow_non_finite_of(state)
@@ -139,6 +144,7 @@ class SiteStore:
             # Where the run goes on is up to the coordinator, which may supply a state.
             store.warn("none is intact, so this site joins without a checkpoint")
             step = store.recover()
+        self._recovered_step = step
         saved = store.read_meta(step)
         changes = []
         if step is not None:

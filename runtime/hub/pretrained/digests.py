@@ -3,23 +3,27 @@
 Each parameter has a digest of its own, which covers all bytes of the tensors that it is
 loaded from. A stage of a pipeline thus hashes only what it holds, and it does not
 matter how a copy is divided into files. The digests of a large file are kept in the
-cache, so it is read only once.
+cache, so it is read only once. Hashing uses all cores, and can share that one reading
+with the loading of the weights.
 
 An imported folder lists the digests of its files, and verifies a file when it is first
 read (`imported/download.py`). Its parameters' digests follow from that list.
 """
 
+import contextlib
 import hashlib
 import json
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from numpy.typing import NDArray
 
+from diamond.compiler.cores import count_cores
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
@@ -28,9 +32,10 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, as_data_error
 from diamond.runtime.hub.pretrained.hugging_face import group_tensors
 from diamond.runtime.hub.pretrained.shards import Shards
+from diamond.runtime.hub.pretrained.slots import BEFORE_LOADING
 from diamond.runtime.hub.pretrained.start import read_pretrained
-from diamond.runtime.storage.caches.entries import load_cached
-from diamond.runtime.storage.caches.rule import stamp_sources
+from diamond.runtime.storage.caches.entries import is_cached, load_cached
+from diamond.runtime.storage.caches.rule import Stamp, stamp_sources
 from diamond.runtime.system.notes import FIRST_RUN, NoteFn
 from diamond.runtime.weights.downloads import read_weights
 from diamond.runtime.weights.quantized import list_stored
@@ -61,6 +66,7 @@ class BaseWeights:
     root: Path
     note: NoteFn
     unread: Collection[str] = ()
+    _hashed: dict[Extent, Future[str]] = field(default_factory=dict, init=False)
 
     @property
     def path(self) -> Path:
@@ -84,6 +90,62 @@ class BaseWeights:
         return {key: x for key, x in groups.items() if key not in self.unread}
 
     @cached_property
+    def _extents(self) -> dict[Path, list[Extent]]:
+        """The places of those tensors in each file, all in ascending order."""
+        by_file = defaultdict(list)
+        for tensors in self._tensors.values():
+            for extent in map(locate_tensor, tensors):
+                by_file[extent.file].append(extent)
+        return {file: sorted(by_file[file]) for file in sorted(by_file)}
+
+    @cached_property
+    def _stamps(self) -> dict[Path, Stamp]:
+        """The stamp of each file whose digests are cached, from before it was read."""
+        with as_data_error(f"{self.path} cannot be read"):
+            return stamp_sources(
+                file
+                for file, extents in self._extents.items()
+                if sum(extent.size for extent in extents) > MAX_UNCACHED_BYTES
+            )
+
+    def list_unhashed(self) -> list[Path]:
+        """Returns the large files that `digests` would read, or raises as that does."""
+        if self.shards.download:
+            return []
+        return [
+            file
+            for file, stamp in self._stamps.items()
+            if not is_cached(self.root, _make_key(self._extents[file]), {file: stamp})
+        ]
+
+    @contextlib.contextmanager
+    def hash_while_loading(self) -> Iterator[None]:
+        """Hashes each parameter that the block loads, so that `digests` need not.
+
+        A stage's files are often larger than the memory. A pass of its own would thus
+        read them from the disk once more, whereas this finds them in the page cache.
+        """
+        unhashed = self.list_unhashed()
+        under_way = deque[Future[str]]()
+
+        def start_hashing(name: str) -> None:
+            # An imported model has no such files, and no `_tensors` either.
+            tensors = self._tensors.get(name, []) if unhashed else []
+            for extent in map(locate_tensor, tensors):
+                if extent.file in unhashed:
+                    if len(under_way) >= count_cores():  # Loading must not run ahead.
+                        under_way.popleft().result()
+                    self._hashed[extent] = pool.submit(_hash_extent, extent)
+                    under_way.append(self._hashed[extent])
+
+        with ThreadPoolExecutor(count_cores()) as pool:
+            token = BEFORE_LOADING.set(start_hashing)
+            try:
+                yield
+            finally:
+                BEFORE_LOADING.reset(token)
+
+    @cached_property
     def digests(self) -> dict[str, str]:
         """The digest of each parameter that this machine loads.
 
@@ -99,13 +161,8 @@ class BaseWeights:
                 for name, files in self.shards.by_parameter.items()
                 if name not in self.unread
             }
-        by_file = defaultdict(list)
-        for tensors in self._tensors.values():
-            for extent in map(locate_tensor, tensors):
-                by_file[extent.file].append(extent)
         hashes: dict[Extent, str] = {}
-        for file in sorted(by_file):
-            extents = sorted(by_file[file])
+        for file, extents in self._extents.items():
             hashes.update(zip(extents, self._hash_file(file, extents), strict=True))
         return {
             name: _digest_parameter(
@@ -144,30 +201,40 @@ class BaseWeights:
 
     def _hash_file(self, file: Path, extents: list[Extent]) -> list[str]:
         """Returns the SHA-256 of each of a file's extents."""
-        total = sum(extent.size for extent in extents)
-        if total <= MAX_UNCACHED_BYTES:
+        if file not in self._stamps:
             return [*map(_hash_extent, extents)]
 
+        def compute() -> list[str]:
+            self._hash_with_notes(file, [x for x in extents if x not in self._hashed])
+            return [self._hashed[extent].result() for extent in extents]
+
+        stamps = {file: self._stamps[file]}
+        with as_data_error(f"{file} cannot be read"):
+            return [*load_cached(self.root, _make_key(extents), stamps, compute)]
+
+    def _hash_with_notes(self, file: Path, extents: list[Extent]) -> None:
+        """Adds some extents of a file to those that have been hashed."""
         # A path with a commit would fill several lines.
         label = file.name if find_hub_model(self.scheme) else file
-
-        def hash_with_notes() -> list[str]:
-            hashes = []
-            num_read = note_at = 0
-            for extent in extents:
-                if num_read >= note_at:
-                    note_at = num_read + NOTE_BYTES
-                    left = format_bytes(total - num_read)
+        num_left = note_at = sum(extent.size for extent in extents)
+        pool = ThreadPoolExecutor(count_cores())
+        try:
+            futures = {x: pool.submit(_hash_extent, x) for x in extents}
+            for extent, future in futures.items():
+                if num_left <= note_at:
+                    note_at = num_left - NOTE_BYTES
+                    left = format_bytes(num_left)
                     self.note(f"hashing {label}, {left} to go {FIRST_RUN}")
-                hashes.append(_hash_extent(extent))
-                num_read += extent.size
-            return hashes
+                future.result()
+                num_left -= extent.size
+        finally:
+            pool.shutdown(cancel_futures=True)
+        self._hashed.update(futures)
 
-        key = "tensors", [(extent.start, extent.size) for extent in extents]
-        with as_data_error(f"{file} cannot be read"):
-            return [
-                *load_cached(self.root, key, stamp_sources([file]), hash_with_notes)
-            ]
+
+def _make_key(extents: list[Extent]) -> object:
+    """Returns the key under which the cache has the digests of a file's extents."""
+    return "tensors", [(extent.start, extent.size) for extent in extents]
 
 
 def has_weights(scheme: Scheme, path: Path, expected: Mapping[str, str]) -> bool:

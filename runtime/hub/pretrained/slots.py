@@ -9,7 +9,8 @@ zeros, and passes only their shapes and shardings.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -22,6 +23,7 @@ from numpy.typing import NDArray
 from diamond.compiler.step.task import Params, Task
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.weights.chunks import copy_in_tiles
 from diamond.runtime.weights.lazy import (
     LazyStack,
     LazyTensor,
@@ -31,6 +33,10 @@ from diamond.runtime.weights.lazy import (
 _ALIGNMENT = 64  # XLA copies a host array whose address is no multiple of this.
 
 _LeafPath = tuple[str, ...]
+# This function is told the dotted name of each parameter that is about to be loaded.
+BEFORE_LOADING = ContextVar[Callable[[str], None]](
+    "before_loading", default=lambda name: None
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +102,7 @@ def fill_slots(
         sizes = {x: flat[x].size * flat[x].dtype.itemsize for x in stored if x in flat}
         gauge = Gauge("loading weights", sum(sizes.values()), note, is_link=False)
         for path, num_bytes in sizes.items():
+            BEFORE_LOADING.get()(".".join(map(str, path)))
             flat[path] = _load_sharded(stored[path], like=flat[path])
             release_pages(stored[path])
             gauge.add(num_bytes)
@@ -132,11 +139,8 @@ def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
         # uses the aligned copy directly.
         if str(index) not in shards:
             values = np.asarray(tensor[index or ()])
-            if not values.flags.c_contiguous:
-                # bf16 converts far faster in the file's order than while transposing.
-                values = values.astype(like.dtype, order="K", copy=False)
             shards[str(index)] = _allocate_aligned(values.shape, like.dtype)
-            shards[str(index)][...] = values
+            copy_in_tiles(shards[str(index)], values)
         return shards[str(index)]
 
     return jax.make_array_from_callback(like.shape, like.sharding, read)

@@ -52,11 +52,7 @@ def load_entry(
     Raises:
         OSError: If the entry cannot be written.
     """
-    sources = [(str(x).removeprefix(f"{root}/"), *stamp) for x, stamp in stamps.items()]
-    version = make_cache_key(ascii(sources).encode())
-    # The user's cache serves many roots, whereas `.diamond/` moves with its own.
-    keys = (make_cache_key(ascii((x, purpose)).encode()) for x in ("", root.resolve()))
-    choices = [x / f"{kind}-{next(keys)}-{version}" for x in rule.list_places(root)]
+    choices = _list_choices(root, kind, purpose, stamps)
     for entry in filter(rule.is_real_folder, choices):
         mark_in_use(entry)
         rule.restrict_access(entry, stamps)
@@ -74,6 +70,17 @@ def load_entry(
             inventory.warn_of_stale(entry.parent, note)
         write(entry)
         return read(entry)
+
+
+def _list_choices(
+    root: Path, kind: str, purpose: object, stamps: Mapping[Path, rule.Stamp]
+) -> list[Path]:
+    """Returns the folders in which an entry may be."""
+    sources = [(str(x).removeprefix(f"{root}/"), *stamp) for x, stamp in stamps.items()]
+    version = make_cache_key(ascii(sources).encode())
+    # The user's cache serves many roots, whereas `.diamond/` moves with its own.
+    keys = (make_cache_key(ascii((x, purpose)).encode()) for x in ("", root.resolve()))
+    return [x / f"{kind}-{next(keys)}-{version}" for x in rule.list_places(root)]
 
 
 def _replace_versions(
@@ -105,9 +112,21 @@ def load_cached(
         return load_entry(
             root,
             "statistics",
-            (key, [os.path.relpath(path, root) for path in stamps]),
+            _name_purpose(root, key, stamps),
             stamps,
             lambda entry: read_sealed_json(entry / "result.json"),
             lambda entry: write_sealed_json(entry / "result.json", compute()),
         )
     return json.loads(json.dumps(compute()))
+
+
+def is_cached(root: Path, key: object, stamps: Mapping[Path, rule.Stamp]) -> bool:
+    """Returns whether `load_cached` will find its result, unless that is damaged."""
+    choices = _list_choices(
+        root, "statistics", _name_purpose(root, key, stamps), stamps
+    )
+    return any(os.path.lexists(entry / "result.json") for entry in choices)
+
+
+def _name_purpose(root: Path, key: object, stamps: Mapping[Path, rule.Stamp]) -> object:
+    return key, [os.path.relpath(path, root) for path in stamps]

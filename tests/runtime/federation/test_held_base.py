@@ -4,26 +4,29 @@ import re
 import shutil
 import threading
 from collections import Counter, defaultdict
+from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.step.task import make_zeros
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import frozen, leaves
+from diamond.runtime.checkpoints import frozen, leaves, manifest
 from diamond.runtime.console import gauge
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_model.digests import BaseCopy
 from diamond.runtime.federation.copies.arrival import build_state
 from diamond.runtime.federation.copies.protocol import OfferCheckpoint
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.hub.pretrained import slots
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.hub.pretrained import digests, slots
+from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 from diamond.runtime.training.saving.run_store import open_store
-from tests.helpers.model_folders import write_chat_project
+from tests.helpers.model_folders import damage_tensor, write_chat_project
 from tests.helpers.studies import Consortium, kill
 
 SCHEME = """
@@ -35,9 +38,10 @@ SCHEME = """
 """
 
 
-def open_site(folder, text=SCHEME):
+def open_site(folder, text=SCHEME, meta=()):
     session = open_session(load_text(text)[0], folder)
     store = open_store(session, RunDirectory(folder), print)
+    store.meta.update(meta)
     site = SiteStore(store, session.program, session.scheme)
     site.recover()
     return site, session.program
@@ -80,6 +84,45 @@ def test_a_replica_starts_from_initial_weights_whatever_it_has_saved(tmp_path):
     site.unload()
     site.save(program.init(jax.random.key(1))._replace(step=np.int32(4)), "a")
     assert_equal(open_site(tmp_path)[0].load(), initial)
+
+
+def test_a_restarted_stage_hashes_its_base_once(tmp_path, monkeypatch):
+    text = SCHEME.replace("; average = ema(decay = 0.9)", "")
+    site, _ = open_site(tmp_path, text, {STAGE: 0})
+    saved = site.load()._replace(step=np.array(2, np.int32))
+    site.save(saved, "a")
+    check_files = mock.Mock(wraps=manifest.check_files)
+    monkeypatch.setattr(manifest, "check_files", check_files)
+    monkeypatch.delattr(frozen, "_hash_shards")
+    site, _ = open_site(tmp_path, text, {STAGE: 0})
+    site.load()
+    state = site.restore(2)
+    assert_equal(state, saved)
+    site.save(state._replace(step=np.int32(3)), "a")
+    folders = [call.args[1] for call in check_files.call_args_list]
+    [base] = (x for x in folders if x.name.startswith("frozen-"))
+    # A later load may come days after that check.
+    next(x for x in (base / "state").rglob("*") if x.is_file()).write_text("damage")
+    with pytest.raises(frozen.CorruptFrozenError):
+        site.reload("kernel", mock.MagicMock())
+
+
+def test_the_base_is_hashed_as_it_is_loaded(tmp_path, monkeypatch):
+    scheme = load_text(write_chat_project(tmp_path))[0]
+    expected = digests.BaseWeights(scheme, tmp_path, print).digests
+    task = open_session(scheme, tmp_path, engine=None).task
+    load = partial(task.load_weights, make_zeros(task.abstract_params()))
+    monkeypatch.setattr(digests, "MAX_UNCACHED_BYTES", 0)
+    # A pass that only hashes would show a note.
+    copy = BaseCopy(
+        scheme, tmp_path, RunDirectory(tmp_path), {"weights": expected}, pytest.fail
+    )
+    assert copy.check_weights(may_defer=True) is None
+    assert copy.load_and_check(load, unread=())[1] == expected
+    assert copy.check_weights(may_defer=True) == expected
+    damage_tensor(tmp_path / "base", "lm_head.weight")
+    with pytest.raises(SetupError, match=r"`head.kernel` in .* differs"):
+        copy.load_and_check(load, unread=())
 
 
 def test_another_cut_needs_room_for_another_base(tmp_path, monkeypatch):

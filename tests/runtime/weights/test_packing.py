@@ -14,7 +14,7 @@ from diamond.compiler.parallelism.layers.packing import (
     apply_kernel,
 )
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
-from diamond.runtime.weights import quantize
+from diamond.runtime.weights import chunks, compiled_nf4, quantize
 from diamond.runtime.weights.lazy import LazyStack, release_pages
 
 
@@ -92,3 +92,34 @@ def test_the_estimate_knows_that_looking_up_a_level_stores_nothing():
     data = jax.ShapeDtypeStruct((72, 100), np.uint8)
     traced = jax.make_jaxpr(lambda x: packing.unpack(x).astype("bfloat16"))(data)
     assert estimate_peak_bytes(traced.jaxpr, []) < 4 * 128 * 100
+
+
+@pytest.mark.parametrize("dtype", [jnp.bfloat16, np.float16, np.float32])
+def test_compiled_loops_give_the_bits_of_numpy(dtype, monkeypatch):
+    rng = np.random.default_rng(0)
+    levels = FORMATS["nf4"].levels
+    # These values lie at the borders between two codes, and on either side.
+    groups = rng.choice((levels[1:] + levels[:-1]) / 2, (600, 64))
+    groups *= 1 + rng.integers(-2, 3, groups.shape) * 2.0**-23
+    groups[:, :3] = -1, -0.0, 1e-39
+    groups *= rng.uniform(0.01, 2, (600, 1))
+    for index, factor in enumerate([0, 1e-39, 1e-37, float(jnp.finfo(dtype).max) / 2]):
+        groups[60 * index] *= factor
+    kernel = groups.astype(dtype).reshape(400, 96)[:399].T
+    packing = Packing("nf4", -2, 32)
+    find_codes = mock.Mock(wraps=compiled_nf4._find_codes)
+    monkeypatch.setattr(compiled_nf4, "_find_codes", find_codes)
+    monkeypatch.setattr(quantize, "_COMPILED_CHUNK_VALUES", 60 * 64)
+    jax.devices()
+    packed = quantize.pack_lazily(kernel, packing)[()]
+    np.testing.assert_array_equal(packed, packing.pack(kernel), strict=True)
+    assert find_codes.call_count >= 5
+
+
+@pytest.mark.parametrize("order", [(3, 2, 1, 0), (2, 3, 0, 1), (1, 0, 2, 3)])
+def test_tiles_cover_a_transposed_array(order, monkeypatch):
+    monkeypatch.setattr(chunks, "_TILE_SIDE", 5)
+    source = np.arange(1, 232, dtype=np.float16).reshape(7, 11, 1, 3).transpose(order)
+    target = np.zeros(source.shape, np.float32)
+    chunks.copy_in_tiles(target, source)
+    np.testing.assert_array_equal(target, source)

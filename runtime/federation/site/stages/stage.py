@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -102,7 +103,9 @@ def _open_spec(
         # At any site, they may yet come from the coordinator or the Hub.
         may_lack = bool(own or fetcher.listing or find_hub_model(hosted.scheme))
         unread = spec.list_unread(site)
-        spec.base_digests = base.check_weights(unread, may_lack=may_lack)
+        spec.base_digests = base.check_weights(
+            unread, may_lack=may_lack, may_defer=True
+        )
         state.agree(hosted.scheme, Preview(spec.session.data, spec), None)
         check_with_hub(state, hosted.scheme, unread)
         return spec
@@ -118,13 +121,8 @@ def _open_spec(
             try_stage(program, spec.read_shard(0), state.progress)
         obtain_weights(state, fetcher, hosted.scheme, unread)
         if spec.shards.list_absent() - unread:
-            digests = base.check_weights(unread)
-            # A spec can load only the files that were there when it was planned.
-            spec = plan(spec.description)
-            spec.base_digests = digests
-            spec.get_program(stage).adopt_compiled(program)
-        if spec.base_digests and not state.offer.saved_step:
-            spec.base_digests |= base.digest_spare_weights(unread)
+            spec.base_digests = base.check_weights(unread, may_defer=True)
+            spec.reopen_weights()
         return spec
 
     if own is None:
@@ -215,7 +213,20 @@ class StageSite:
         self._progress.note(describe_stages(self.spec.job)[self._stage])
         state.stack.callback(self._store.unload)
         warm_up = partial(warm_up_stage, spec.job, self._program)
-        state.start_up(self._own, self._store.load, warm_up, is_stage=True)
+        state.start_up(self._own, self._load, warm_up, is_stage=True)
+
+    def _load(self) -> State:
+        """Returns the initial state, and completes the digests of its weights."""
+        spec = self.spec
+        base = self._state.open_base(spec.job.hosted.scheme)
+        unread = spec.list_unread(self._site)
+        if spec.base_digests is None:
+            initial, spec.base_digests = base.load_and_check(self._store.load, unread)
+        else:
+            initial = self._store.load()
+        if spec.base_digests and not self._state.offer.saved_step:
+            spec.base_digests |= base.digest_spare_weights(unread)
+        return initial
 
     @property
     def max_bytes(self) -> int:

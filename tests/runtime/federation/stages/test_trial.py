@@ -55,11 +55,16 @@ def limit_pinning(monkeypatch, num_microbatches):
 
 
 def test_training_uses_what_was_compiled_from_shapes(tried, monkeypatch):
-    job, first = tried
-    assert len(first._forward._programs) == len(first._backward._programs) == 1
-    program = job.make_program(jax.devices(), 0)
-    program.adopt_compiled(first)
+    job, program = tried
+    assert len(program._forward._programs) == len(program._backward._programs) == 1
     monkeypatch.setattr(compilation, "compile_traced", lambda *_: pytest.fail("again"))
+    state = program.island.program.init(jax.random.key(0))
+    program.warm_up(state, job.read_shard(0))
+
+
+def test_a_cpu_runs_no_pass_before_its_first_step(tried, monkeypatch):
+    job, program = tried
+    monkeypatch.setattr(program, "backward", lambda *_: pytest.fail("it has run"))
     warm_up_stage(job, program)
 
 

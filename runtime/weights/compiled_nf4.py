@@ -1,0 +1,52 @@
+"""Quantizes to NF4 with compiled loops on the CPU, to the same bits as NumPy.
+
+NumPy passes over the values about forty times, and these loops twice. They only take
+maxima of integers, multiply and compare, which every processor does alike. The division
+stays in NumPy, since a compiler may rewrite it.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.compiler.parallelism.layers.packing import FORMATS, quantize
+
+_NF4 = FORMATS["nf4"]
+# XLA takes subnormal numbers for zero. That changes no code while a group's scale is
+# within this factor of 1.
+_SCALE_RANGE = 2.0**64
+
+
+def quantize_nf4(
+    rows: NDArray[Any], step: int, cpu: jax.Device
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Returns `quantize("nf4", rows, step)`, which it calls for any unusual values."""
+    if rows.size % _NF4.group:
+        return quantize("nf4", rows, step)
+    if rows.dtype != jnp.bfloat16:
+        rows = rows.astype(np.float32, copy=False)
+    groups = jax.device_put(rows.reshape(-1, _NF4.group), cpu)
+    scales = np.asarray(_find_largest(groups)).view(np.float32)
+    if not 1 / _SCALE_RANGE <= scales.min() <= scales.max() <= _SCALE_RANGE:
+        return quantize("nf4", rows, step)
+    codes = np.asarray(_find_codes(groups, 1 / scales))
+    scales = scales.repeat(_NF4.group // step)
+    return codes.reshape(rows.shape), scales.reshape(len(rows), -1)
+
+
+@jax.jit
+def _find_largest(groups: jax.Array) -> jax.Array:
+    """Returns the bits of each group's largest magnitude."""
+    magnitudes = groups.astype(np.float32).view(np.int32) & 0x7FFFFFFF
+    # XLA would divide a reduction of more than 32 values into slower passes.
+    return jnp.maximum(*jnp.split(magnitudes, 2, axis=1)).max(axis=1)
+
+
+@jax.jit
+def _find_codes(groups: jax.Array, inverse_scales: jax.Array) -> Any:
+    scaled = groups.astype(np.float32) * inverse_scales[:, None]
+    midpoints = (_NF4.levels[1:] + _NF4.levels[:-1]) / 2
+    return sum((scaled > midpoint).view(np.uint8) for midpoint in midpoints)
