@@ -264,6 +264,8 @@ class _Bill:
         self._send("end", _relay(FRAME_RATIO * uploads, 0))
         model, copy = self._model[:size].sum(), self._state[:size].sum()
         self._parts["end"] += model / DISK_RATE
+        if self._train.adapt:  # Every site then gets the adapters of all stages.
+            self._send("end", _relay(0 * self._sites, FRAME_RATIO * model))
         # Uploads wait on the disk, and are averaged one array at a time, in float64.
         arrays = (x.nbytes for p in self._plans for x in p.tensors if not x.is_frozen)
         largest = max(arrays, default=0) * (3 + supplies.sum() / size)

@@ -56,9 +56,7 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
         commands["generate text"] = f"sample {run}"
     has_base = scheme.train.pretrained or get_folder(scheme.model)
     if commands and has_base and scheme.train.adapt:
-        # A folder for `peft` may have no place for layers that were trained whole.
-        target = "adapter.safetensors" if scheme.train.groups else "adapter"
-        commands["share its adapters"] = f"export {run} --adapter --to {target}"
+        commands["share its adapters"] = f"export {run} --adapter --to adapter"
         if isinstance(scheme.model, Transformer) and not scheme.train.groups:
             commands["use llama.cpp"] = f"export {run} --adapter --to adapter.gguf"
         commands["merge them"] = f"export {run} --to tuned"

@@ -106,7 +106,7 @@ def align_chat_files(run: TrainedRun, files: dict[str, bytes]) -> dict[str, byte
     data = run.scheme.data
     if not isinstance(data, Chats):
         return files
-    if data.template:
+    if data.template and TEMPLATE in files:
         files = _remove_other_templates(files)
     end_token = find_end_token(run, files)
     ending = _add_end_token(files, end_token)

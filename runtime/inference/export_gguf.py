@@ -1,8 +1,9 @@
 """Writes the adapters of the built-in transformer as a GGUF file, for llama.cpp.
 
 llama.cpp adds such a file to any GGUF of the pretrained model, however that is
-quantized. So the export needs neither the base's weights nor PyTorch. The file has no
-place for a chat template or an end token, which the printed command therefore supplies.
+quantized. So the export needs no PyTorch, and the base's weights only for trained rows
+of tokens. The file has no place for a chat template or an end token, which the printed
+command therefore supplies.
 
 A layer's factors are `a`, of shape `[rank, inputs]`, and `b`, of `[outputs, rank]`.
 """
@@ -22,14 +23,16 @@ from numpy.typing import NDArray
 
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Chats, get_variables
-from diamond.dsl.vocabulary.hub.hugging_face import build_config
-from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, build_config
+from diamond.dsl.vocabulary.models import Lora, Transformer
 from diamond.dsl.vocabulary.queries.base_model import name_base
+from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.chats.template import read_settings
 from diamond.runtime.hub.pretrained.hugging_face import convert_adapters
 from diamond.runtime.hub.pretrained.hugging_face_params import name_mixture
 from diamond.runtime.inference import export_files, export_target
+from diamond.runtime.inference.original_base import open_originals
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.storage.files import open_atomic
@@ -83,7 +86,10 @@ def write_gguf_adapter(
             f"an adapter for llama.cpp has no place for {format_names(whole, 3)}, "
             f"which the run has trained whole: {_WAY_OUT}"
         )
-    factors = rename_factors(model, convert_adapters(model, lora, tensors))
+    factors = _rename_factors(model, convert_adapters(model, lora, tensors))
+    if lora.tokens:
+        _check_token_rows(run, model, lora)
+        factors |= _factor_token_rows(run, lora, note)
     files = export_files.collect_chat_files(run)
     template = _choose_template(run, files)
     template_path = to.with_name(f"{to.name}.jinja")
@@ -106,7 +112,7 @@ def write_gguf_adapter(
     note(f"to use them, with any GGUF of {base} as BASE.gguf:\n  {shlex.join(command)}")
 
 
-def rename_factors(model: Transformer, factors: Tensors) -> Tensors:
+def _rename_factors(model: Transformer, factors: Tensors) -> Tensors:
     """Turns tensors with the names and the layouts of `peft` into llama.cpp's."""
     architecture = _find_architecture(model)
     names = gguf.get_tensor_name_map(architecture, model.layers)
@@ -146,6 +152,40 @@ def _interleave_halves(rows: NDArray[Any], num_heads: int) -> NDArray[Any]:
     """
     halves = rows.reshape(num_heads, 2, -1, rows.shape[-1])
     return halves.swapaxes(1, 2).reshape(rows.shape)
+
+
+def _check_token_rows(run: TrainedRun, model: Transformer, lora: Lora) -> None:
+    """Raises `ValueError` unless factors can change the rows that a run has trained."""
+    # llama.cpp would use the embedding's factors for the head too, in a wrong layout.
+    if model.tied:
+        raise ValueError(
+            "an adapter for llama.cpp cannot change the `tokens` of a model whose head "
+            f"is tied to its embedding: {_WAY_OUT}"
+        )
+    config = export_files.collect_config_files(run).get(CONFIG, b"{}")
+    if max(lora.tokens) >= json.loads(config).get("vocab_size", 0):
+        raise ValueError(f"an adapter for llama.cpp cannot add `tokens`: {_WAY_OUT}")
+
+
+def _factor_token_rows(run: TrainedRun, lora: Lora, note: LogFn) -> Tensors:
+    """Returns the change of some tokens' rows as factors, with a rank for each token.
+
+    One factor selects the tokens, and the other has the difference of their rows.
+    """
+    tables = open_originals(run, ["embed", "head.kernel"], note)
+    rank = len(lora.tokens)
+    selection = np.zeros((tables["embed"].shape[0], rank), np.float32)
+    # This undoes llama.cpp's scale, which is `alpha` over each pair's own rank.
+    selection[lora.tokens, range(rank)] = rank / lora.alpha
+    embed = np.concatenate([tables["embed"][x : x + 1, :] for x in lora.tokens])
+    head = np.concatenate([tables["head.kernel"][:, x : x + 1].T for x in lora.tokens])
+    return {
+        # The embedding's first factor is looked up, and so has a row for each token.
+        "token_embd.weight.lora_a": selection,
+        "token_embd.weight.lora_b": (run.tensors[TOKEN_ROWS] - embed).T,
+        "output.weight.lora_a": run.tensors[f"head.{TOKEN_ROWS}"] - head,
+        "output.weight.lora_b": selection,
+    }
 
 
 def _write_file(

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.data import Chats
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, get_source
 from diamond.runtime.data.dataset import LogFn
@@ -132,6 +133,9 @@ def publish_files(
     names = (x for x in download.layout.files if Path(x).suffix in DATA_ENDINGS)
     files = {x: (download.path / x).read_bytes() for x in names if ".index." not in x}
     own = {"tokenizer.json"} if getattr(run.scheme.data, "tokenizer", None) else set()
+    if isinstance(run.scheme.data, Chats):
+        # The end of an answer is found by this file, which the import may have made.
+        own |= ({"tokenizer.json"} & kept.keys()) - files.keys()
     # The export has no code, so no config may point to any.
     parse = hugging_face.parse_json_without_code
     configs = {k: parse(x) for k, x in files.items() if k.endswith(CONFIG)}

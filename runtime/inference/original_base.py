@@ -7,7 +7,9 @@ between two levels. An update carries some of them across the midpoint, in propo
 its size, and so survives on average.
 """
 
+from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
 from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, get_folder
@@ -23,6 +25,7 @@ from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.hub.pretrained.pretrained_files import decode_files
 from diamond.runtime.inference import export_target
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.weights.lazy import Weights
 
 
 def restore_original_base(run: TrainedRun, note: LogFn) -> TrainedRun:
@@ -39,34 +42,42 @@ def restore_original_base(run: TrainedRun, note: LogFn) -> TrainedRun:
             f"`{run.scheme.name}` has no original weights to merge into, since "
             f"{obstacle}: merge into the rounded ones, or export with `--adapter`"
         )
-    scheme = run.scheme
-    digests = {
-        name: digest
-        for name, digest in read_pin(run.directory).items()
-        if name in run.narrow
-        and not find_group(scheme.train, name.replace(".", "/")).anew
-    }
-    is_built_in = isinstance(scheme.model, Transformer)
-    try:
-        base = Omitted(
-            root=str(_find_root(run)),
-            vocabulary=run.tensors["embed"].shape[0] if is_built_in else 0,
-            digests=digests,
-            dtypes=dict.fromkeys(digests, "float32"),
-        )
-        originals = base.open(scheme, run.directory, packings={}, note=note)
-    except DataError as error:
-        raise DataError(f"the original weights cannot be read: {error}") from error
+    train = run.scheme.train
+    names = [x for x in run.narrow if not find_group(train, x.replace(".", "/")).anew]
+    is_built_in = isinstance(run.scheme.model, Transformer)
+    vocabulary = run.tensors["embed"].shape[0] if is_built_in else 0
+    originals = open_originals(run, names, note, vocabulary=vocabulary)
     return run._replace(
         tensors=run.tensors | originals,
         narrow={**run.narrow, **dict.fromkeys(originals)},
     )
 
 
+def open_originals(
+    run: TrainedRun, names: Collection[str], note: LogFn, *, vocabulary: int = 0
+) -> Weights:
+    """Returns those of the named parameters that the pretrained files have, in fp32.
+
+    Only their own files are needed. A smaller embedding and head grow to `vocabulary`.
+    """
+    pin = read_pin(run.directory)
+    digests = {name: pin[name] for name in names if name in pin}
+    try:
+        base = Omitted(
+            root=str(_find_root(run)),
+            vocabulary=vocabulary,
+            digests=digests,
+            dtypes=dict.fromkeys(digests, "float32"),
+        )
+        return base.open(run.scheme, run.directory, packings={}, note=note)
+    except DataError as error:
+        raise DataError(f"the original weights cannot be read: {error}") from error
+
+
 def find_obstacle(run: TrainedRun) -> str | None:
     """Returns a clause that says why a run has no original weights, if it has none."""
     scheme = run.scheme
-    config = None
+    config: Mapping[str, Any] | None = None
     if isinstance(scheme.model, Transformer):
         saved = run.read_preprocessing(is_required=False).get("pretrained", {})
         if text := decode_files(saved).get(CONFIG):

@@ -96,6 +96,16 @@ def test_the_slowest_link_times_the_evaluations_and_the_end_of_stages():
     assert answer("").pace.startswith("the device of stage")
 
 
+def test_the_end_of_a_tuning_includes_the_adapters_for_every_site():
+    text = STAGES.replace("steps = 100", "steps = 100; adapt = lora(rank = 2)")
+    links = "link site = 1 GB/s; link coordinator = 1 kB/s, down = 1 GB/s"
+    hosted = find_hosted_pipeline(load_text(text % links)[0])
+    report = trace(text)._replace(hosted=hosted, data=DataSizes(100))
+    tensors = [x for stage in report.stages for x in stage.plan.tensors]
+    size = FRAME_RATIO * sum(x.nbytes for x in tensors if "adapter" in x.path)
+    assert report.answer().runs[0].parts["end"] == approx(3 * size / 1e3, rel=1e-3)
+
+
 def answer_at_pace(seconds, hardware="", checkpoint=None):
     scheme, _ = load_text(STAGES % hardware)
     scheme = replace(scheme, train=replace(scheme.train, checkpoint=checkpoint))

@@ -15,5 +15,6 @@ From a site to the coordinator, a checkpoint passes through these files:
 
 On the way back, `store.py` packs one stage, a `Download` sends it, and `site_link.py`
 saves the state that `arrival.py` makes of it. `recut.py` lets a run go on from a copy
-with other stages, and `fetched.py` reads a copy whose record is lost.
+with other stages, and `fetched.py` reads a copy whose record is lost. At the end of a
+fine-tuning, `adapters.py` gives every site what all have trained.
 """

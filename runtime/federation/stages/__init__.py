@@ -14,6 +14,7 @@ Start reading at `spec.py`. Both ends derive the following from it:
    exchanges among the replicas of a stage (`exchanges.py`). Both ends refuse all else.
 3. Each site checks that its stage fits (`capacity.py`), and agrees to what will leave
    it (`disclosure/stages.py`).
+4. After a fine-tuning, each site gets the arrays that `adapters.py` lists.
 
 A stage's saved arrays travel in the form of `copies/packing.py`.
 """

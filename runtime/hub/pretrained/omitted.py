@@ -21,7 +21,7 @@ from diamond.runtime.failures import DataError, Failure, as_data_error
 from diamond.runtime.hub.imported.download import Download, open_weights
 from diamond.runtime.hub.imported.layout import read_layout
 from diamond.runtime.hub.pretrained.digests import BaseWeights, UnequalBaseError
-from diamond.runtime.hub.pretrained.fetching import fetch_base
+from diamond.runtime.hub.pretrained.fetching import fetch_base, open_hub_folder
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.pretrained_files import IMPORTED_KEY
 from diamond.runtime.hub.pretrained.shards import Shards
@@ -71,7 +71,7 @@ class Omitted(NamedTuple):
             UnequalBaseError: If it has other weights than the run was trained on.
         """
         if find_hub_model(scheme):
-            fetch_base(scheme, self._choose_root(scheme, run_dir), note)
+            self._fetch(scheme, self._choose_root(scheme, run_dir), note)
         tensors = self._find(scheme, run_dir)
         opened = {}
         for name, dtype in self.dtypes.items():
@@ -80,6 +80,13 @@ class Omitted(NamedTuple):
                 tensor = pack_lazily(tensor, Packing(*fields))
             opened[name] = defer_mapped(tensor, dtype)
         return opened
+
+    def _fetch(self, scheme: Scheme, root: Path, note: NoteFn) -> None:
+        """Fetches only those files of weights that have an omitted parameter."""
+        fetch_base(scheme, root, note, needs_weights=False)
+        if folder := open_hub_folder(scheme, root, note):
+            shards = Shards(scheme, root)
+            folder.fetch(shards.list_files(shards.by_parameter.keys() - self.digests))
 
     def _choose_root(self, scheme: Scheme, run_dir: Path) -> Path:
         """Returns the directory that has the base's folder, or else the current one."""

@@ -6,6 +6,7 @@ show this, whichever program has merged them: rounding changes them, but by much
 than it changes ordinary ones.
 """
 
+import math
 from collections.abc import Mapping
 
 import ml_dtypes
@@ -15,8 +16,8 @@ from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
 from diamond.runtime.system.notes import NoteFn, as_warning
 from diamond.runtime.weights.lazy import LazyTensor, release_pages
 
-# Only so many outputs of each kernel are read.
-NUM_SAMPLED_ROWS = 16
+# Of each kernel, only as many rows are read as have this many values.
+SAMPLE_VALUES = 4096
 # Fewer values could lie close to the levels by chance.
 MIN_VALUES = 256
 # Below this share of the usual error, rounding removes about half of an update or more.
@@ -46,18 +47,21 @@ def warn_of_erased_tuning(
 def _is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
     """Returns whether a kernel lies close to a format's levels, but not on them."""
     rank = len(tensor.shape)
-    *outer, inner = packing.order_dims(rank)[: -packing.input_dims]
+    dims = packing.order_dims(rank)
+    *outer, inner = dims[: -packing.input_dims]
     # The sample is the kernel's first rows, whose values share scales as in the whole.
     region = [slice(1) if dim in outer else slice(None) for dim in range(rank)]
-    region[inner] = slice(NUM_SAMPLED_ROWS)
+    row_length = math.prod(tensor.shape[x] for x in dims[-packing.input_dims :])
+    region[inner] = slice(math.ceil(SAMPLE_VALUES / row_length))
     stored = np.asarray(tensor[tuple(region)])
     values = stored.astype(np.float32)
     release_pages(tensor)
     if values.size < MIN_VALUES or not (values.any() and np.isfinite(values).all()):
         return False
     noise = np.random.default_rng(0).uniform(0.8, 1.2, values.shape).astype(np.float32)
+    # Squared errors would depend on the luck of a few outliers.
     error, usual_error = (
-        np.linalg.norm(packing.unpack(packing.pack(x)) - x) / np.linalg.norm(x)
+        np.abs(packing.unpack(packing.pack(x)) - x).sum() / np.abs(x).sum()
         for x in (values, values * noise)
     )
     # Decoded weights without any tuning miss their levels too, by their own rounding.

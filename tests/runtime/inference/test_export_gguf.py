@@ -19,6 +19,7 @@ from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.inference import export
 from diamond.runtime.inference.export_gguf import write_gguf_adapter
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
+from diamond.runtime.weights.safetensors import read_tensors
 from tests.helpers.chats import make_turns
 from tests.helpers.model_folders import GPT2, LLAMA, write_chat_project
 
@@ -171,3 +172,30 @@ def test_what_no_adapter_holds_gets_a_way_out(run_dir, tmp_path, monkeypatch):
     with pytest.raises(InvalidSchemeError, match=r"`embed`.*convert_hf_to_gguf"):
         diamond.export(run_dir, tmp_path / "a.gguf", adapter=True)
     assert not list(tmp_path.iterdir())
+
+
+def test_trained_rows_of_tokens_become_factors(tmp_path):
+    lora = "train.adapt=lora(rank = 1, alpha = 5, tokens = [6, 2, 1])"
+    scheme, _ = load_text(write_chat_project(tmp_path), overrides=[lora])
+    diamond.run(scheme, tmp_path / "run", root=tmp_path)
+    diamond.export(tmp_path / "run", to := tmp_path / "a.gguf", adapter=True)
+    diamond.export(tmp_path / "run", tmp_path / "merged")
+    base, merged = (read_tensors(tmp_path / name) for name in ("base", "merged"))
+    factors = {x.name: x.data for x in gguf.GGUFReader(to).tensors}
+    embed_a, embed_b = (factors[f"token_embd.weight.lora_{x}"] for x in "ab")
+    head_a, head_b = (factors[f"output.weight.lora_{x}"] for x in "ab")
+    for name, product in (
+        ("model.embed_tokens.weight", embed_a @ embed_b.T),
+        ("lm_head.weight", head_b @ head_a),
+    ):
+        update = merged[name] - base[name]
+        assert np.abs(update).max() > 1e-5
+        np.testing.assert_allclose(5 / 3 * product, update, atol=1e-7)
+
+    run = read_run(tmp_path / "run")
+    tied = replace(scheme, model=replace(scheme.model, tied=True))
+    grown = replace(scheme, train=diamond.Train(adapt=diamond.Lora(tokens=(10,))))
+    for other, reason in ((tied, "is tied"), (grown, "cannot add")):
+        refused = run._replace(scheme=other)
+        with pytest.raises(ValueError, match=f"{reason}.*convert_hf_to_gguf"):
+            write_gguf_adapter(refused, {}, to, metadata={}, note=print)

@@ -19,6 +19,7 @@ from diamond.runtime.hub.imported.layout import Layout, Part, Recipe
 from diamond.runtime.hub.imported.open import read_graph
 from diamond.runtime.inference import export, export_torch
 from diamond.runtime.inference.merging import convert_weights
+from diamond.runtime.inference.original_base import restore_original_base
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.weights.safetensors import read_index, read_tensors
 from tests.helpers.imported import write_model, write_shards
@@ -146,6 +147,18 @@ def test_an_adapted_quantized_matrix_is_decoded(tune):
     np.testing.assert_allclose(read_tensors(tuned)["text.fc.weight"], merged, 1e-6)
     assert "scale_inv" not in str(read_index(tuned))
     assert b"quantization" not in read_all(tuned)["config.json"]
+
+
+def test_a_quantized_download_has_no_original_weights(tune):
+    run = tune("text.fc.weight")._replace(narrow={"fc.weight": None})
+    with pytest.raises(SetupError, match=r"quantized already.*`--adapter`"):
+        restore_original_base(run, print)
+
+
+def test_gguf_is_left_to_the_converter(tune):
+    command = "convert_lora_to_gguf.py adapter --base base/download --outfile '.*a b"
+    with pytest.raises(SetupError, match=command):
+        write(tune(), "a b.gguf", adapter=True)
 
 
 def test_a_new_head_takes_the_place_of_the_old(tune):

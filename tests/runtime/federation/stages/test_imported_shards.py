@@ -28,6 +28,7 @@ from diamond.runtime.hub.imported.folder import list_model_files
 from diamond.runtime.hub.pretrained.digests import BaseWeights
 from diamond.runtime.hub.pretrained.omitted import Omitted, find_imported
 from diamond.runtime.hub.pretrained.pins import write_pin
+from diamond.runtime.inference.original_base import restore_original_base
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.deep_graphs import draw_weights, make_model, write_deep_model
@@ -271,6 +272,11 @@ def test_a_run_in_nf4_in_which_nobody_has_the_whole_download(tmp_path, monkeypat
     assert served.tensors.keys() == simulated.tensors.keys()
     for name, tensor in simulated.tensors.items():
         np.testing.assert_allclose(served.tensors[name], tensor, 0, 1e-6)
+    # A friend finds the whole download in the folder above its own.
+    np.testing.assert_equal(read_run(study.site_dir(1)).tensors, served.tensors)
+    for run_dir in (study.site_dir(1), tmp_path / "all/run"):
+        original = restore_original_base(read_run(run_dir), print)
+        np.testing.assert_equal({k: original.tensors[k][()] for k in WEIGHTS}, WEIGHTS)
 
 
 @pytest.mark.slow
