@@ -197,7 +197,9 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     if (folder / GENERATION_CONFIG).exists():
         (folder / GENERATION_CONFIG).rename(to / GENERATION_CONFIG)
     model.config.get_text_config().use_cache = False
-    return loaded._replace(is_wrapper=config.get_text_config() != config), task, feed
+    # A config whose blocks differ, as Gemma 4's does, raises an error under `==`.
+    is_wrapper = config.get_text_config() is not config
+    return loaded._replace(is_wrapper=is_wrapper), task, feed
 
 
 def _find_decoder(hf: Any, config: Any) -> Any:

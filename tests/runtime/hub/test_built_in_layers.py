@@ -40,7 +40,14 @@ from diamond.runtime.models.mixture import apply_with_metrics
 from diamond.runtime.tasks.losses import cross_entropy
 from diamond.runtime.tasks.objective import make_objective
 from tests.helpers.deep_graphs import draw_weights
-from tests.runtime.hub.families import FAMILIES, TEXT, WINDOWS, Family, save_family
+from tests.runtime.hub.families import (
+    FAMILIES,
+    GEMMA4,
+    TEXT,
+    WINDOWS,
+    Family,
+    save_family,
+)
 
 LENGTH, WIDTH, VOCABULARY = 21, 6, 13
 TOKENS = np.random.default_rng(0).integers(VOCABULARY, size=(2, LENGTH), dtype="i4")
@@ -200,6 +207,7 @@ def test_only_format_4_factors_its_logits_and_passes_on_bf16(model, version):
 CAPS = {"attn_logit_softcapping": 0.5, "final_logit_softcapping": 2.0}
 OTHERS = {
     "gemma2": Family("", "", "Gemma2ForCausalLM", TEXT | WINDOWS | CAPS),
+    "gemma4_text": Family("", "", "Gemma4ForCausalLM", TEXT | WINDOWS | GEMMA4),
     "granite": Family("", "", "GraniteForCausalLM", TEXT | {"logits_scaling": 3.0}),
     "llama4": Family(
         "",
