@@ -37,6 +37,7 @@ from diamond.runtime.inference.placement import explain_full_device
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.models.segments import map_activations
+from diamond.runtime.models.token_rows import find_tables
 
 # This many tokens of a prompt are computed in one pass, so that the weights are read
 # from memory once for all of them.
@@ -410,9 +411,20 @@ def limit_window(config: Transformer, train: Train) -> Transformer:
     return replace(config, window=min(config.window or config.context, config.context))
 
 
-def disable_adapters(tensors: Mapping[str, Any]) -> dict[str, Any]:
+def disable_adapters(tensors: Mapping[str, Any], train: Train) -> dict[str, Any]:
     """Returns weights by their dotted paths, with adapters that add nothing."""
-    return {name: 0 * x if is_adapter_param(name) else x for name, x in tensors.items()}
+    plain = {
+        name: 0 * x if is_adapter_param(name) else x for name, x in tensors.items()
+    }
+    for name, (table, dim) in find_tables(tensors).items():
+        assert train.adapt is not None
+        # A stage's arrays have leading dims of size 1, and a deferred one takes slices.
+        before = (slice(None),) * (len(tensors[table].shape) - 2 + dim)
+        rows = [tensors[table][*before, x : x + 1] for x in train.adapt.tokens]
+        plain[name] = plain[name] + np.reshape(rows, plain[name].shape).astype(
+            plain[name].dtype
+        )
+    return plain
 
 
 def sample_tokens(

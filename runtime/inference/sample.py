@@ -256,7 +256,7 @@ def _load_model(
         note(f"these are the weights of step {run.step:,} of {train.steps:,}")
     if not uses_adapters:
         _check_adapters(run, note)
-        run = run._replace(tensors=disable_adapters(run.tensors))
+        run = run._replace(tensors=disable_adapters(run.tensors, train))
     model, params = build_model(run)
     params = place_weights(params, note=note)
     if not isinstance(config, Transformer):

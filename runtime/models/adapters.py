@@ -177,8 +177,6 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     """
     if config is None:
         return module
-    if (config.tokens or config.dropout) and hasattr(module, "graph_model"):
-        raise ValueError("`tokens` and `dropout` of `lora` need a model in JAX")
     # `peft` cannot give one layer both rows and factors.
     tables = add_token_rows(module, config.tokens) if config.tokens else []
     layers = [x for x in _find_targets(module, config.targets) if x not in tables]
@@ -200,12 +198,20 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
         layer.adapter = nnx.data(Adapter(layer, config, noise))
-        # An expert's rows belong to no fixed example, by which a mask could be seeded.
-        is_linear = type(layer) in (Dense, nnx.Linear, nnx.LinearGeneral)
-        if config.dropout and is_linear and layer is not getattr(module, "head", None):
-            layer.adapter.drop = nnx.Dropout(config.dropout, rngs=rngs)
         object.__setattr__(layer, "__class__", _adapt_class(layer.__class__))
+    if config.dropout:
+        inner = [x for x in layers if x is not getattr(module, "head", None)]
+        _add_dropout(inner, config.dropout, rngs)
     return module
+
+
+def _add_dropout(layers: list[Any], rate: float, rngs: nnx.Rngs) -> None:
+    for layer, key in zip(layers, draw_keys(rngs.dropout, len(layers)), strict=True):
+        # An expert's rows belong to no fixed example, by which a mask could be seeded.
+        if isinstance(layer, Dense | nnx.Linear | nnx.LinearGeneral):
+            adapter: Any = vars(layer)["adapter"]
+            adapter.drop = nnx.Dropout(rate)
+            adapter.drop.rngs = nnx.RngStream(key, tag="dropout")
 
 
 def _find_targets(module: nnx.Module, patterns: Sequence[str]) -> list[Any]:

@@ -33,6 +33,7 @@ from diamond.compiler.parallelism.layers.token_blocks import (
     write_block,
 )
 from diamond.compiler.parallelism.sequence import SequenceGroup
+from diamond.runtime.models.token_rows import TokenLogits
 
 # `FrozenLogits` compiles at most this many products, which differ by at least so much.
 _MAX_SIZES = 8
@@ -61,6 +62,7 @@ class FactoredLogits:
         features: Inputs of the head, `[examples, tokens, width]`.
         kernel: `[width, vocab]`, or a tied embedding `[vocab, width]`.
         vocab_dim: The dim of `kernel` that is the vocabulary.
+        trained: Logits that replace some of the product's, if any do.
         cap: If set, each logit z becomes `cap * tanh(z / cap)`.
 
     Example:
@@ -72,6 +74,7 @@ class FactoredLogits:
     features: jax.Array
     kernel: jax.Array
     vocab_dim: int
+    trained: TokenLogits | None = None
     cap: float | None = field(default=None, kw_only=True)
     ndim = 3
 
@@ -84,10 +87,29 @@ class FactoredLogits:
         """Reduces each token's logits, given its class in `[examples, tokens]`."""
         num_tokens = targets.shape[1]
         size = choose_block_size(num_tokens)
-        x, targets = (pad_to_blocks(a, size, 1) for a in (self.features, targets))
+        x, classes = (pad_to_blocks(a, size, 1) for a in (self.features, targets))
         subscripts = "ev" if self.vocab_dim else "ve"
-        sums = _reduce_blocks(size, subscripts, self.cap, x, self.kernel, targets)
-        return LogitSums(*(a[:, :num_tokens] for a in sums))
+        num_classes = self.kernel.shape[self.vocab_dim]
+        is_kept = None
+        if self.trained is not None:
+            is_kept = jnp.ones((1, 1, num_classes), bool)
+            is_kept = is_kept.at[..., self.trained.columns].set(False, mode="drop")
+        sums = _reduce_blocks(
+            size, subscripts, self.cap, x, self.kernel, classes, is_kept
+        )
+        sums = LogitSums(*(a[:, :num_tokens] for a in sums))
+        if self.trained is None:
+            return sums
+        columns = self.trained.columns[None, None]
+        is_local = columns < num_classes
+        logits = jnp.where(is_local, apply_cap(self.trained.values, self.cap), 0)
+        terms = sums.lse[..., None], jnp.where(is_local, logits, -jnp.inf)
+        target_logits = jnp.where(columns == targets[..., None], logits, 0)
+        return LogitSums(
+            lse=jax.nn.logsumexp(jnp.concatenate(terms, -1), axis=-1),
+            target=sums.target + target_logits.sum(-1),
+            total=sums.total + logits.sum(-1),
+        )
 
 
 class FrozenLogits(FactoredLogits):
@@ -223,9 +245,13 @@ def _reduce_blocks(
     x: jax.Array,
     kernel: jax.Array,
     targets: jax.Array,
+    is_kept: jax.Array | None,
 ) -> LogitSums:
-    """Reduces whole blocks of `size` tokens. `subscripts` names the kernel's dims."""
-    return _forward(size, subscripts, cap, x, kernel, targets)[0]
+    """Reduces whole blocks of `size` tokens. `subscripts` names the kernel's dims.
+
+    With `is_kept`, of shape `[1, 1, vocab]`, only the classes that it marks count.
+    """
+    return _forward(size, subscripts, cap, x, kernel, targets, is_kept)[0]
 
 
 def _forward(
@@ -235,12 +261,15 @@ def _forward(
     x: jax.Array,
     kernel: jax.Array,
     targets: jax.Array,
-) -> tuple[LogitSums, tuple[jax.Array, ...]]:
+    is_kept: jax.Array | None,
+) -> tuple[LogitSums, tuple[Any, ...]]:
     def reduce_block(index: jax.Array) -> LogitSums:
         block, classes = (read_block(a, index, size, 1) for a in (x, targets))
         logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
+        if is_kept is not None:
+            logits = jnp.where(is_kept, logits, 0)
         target_logits = jnp.where(_mark_targets(logits, classes), logits, 0)
-        lse = jax.nn.logsumexp(logits, axis=-1)
+        lse = jax.nn.logsumexp(logits, axis=-1, where=is_kept)
         return LogitSums(lse, target_logits.sum(-1), logits.sum(-1))
 
     stacks = jax.lax.map(reduce_block, jnp.arange(targets.shape[1] // size))
@@ -248,7 +277,7 @@ def _forward(
     # ZeRO-3 rematerializes the whole loss. The name lets its policy save the results
     # instead of running the loop again.
     sums = checkpoint_name(sums, COLLECTIVE_OUTPUT)
-    return sums, (x, kernel, targets, sums.lse)
+    return sums, (x, kernel, targets, is_kept, sums.lse)
 
 
 def _begin_gradient(
@@ -256,7 +285,7 @@ def _begin_gradient(
 ) -> Any:
     """Like `_forward`, and tells `_backward` whether the kernel is frozen."""
     sums, residuals = _forward(
-        size, subscripts, cap, *(each.value for each in operands)
+        size, subscripts, cap, *jax.tree.map(lambda each: each.value, operands)
     )
     # Residuals are traced, so only their structure can carry a static fact.
     return sums, (*residuals, () if operands[1].perturbed else None)
@@ -268,8 +297,8 @@ def _backward(
     cap: float | None,
     residuals: tuple[Any, ...],
     d_sums: LogitSums,
-) -> tuple[jax.Array, jax.Array | None, None]:
-    x, kernel, targets, lse, trained = residuals
+) -> tuple[jax.Array, jax.Array | None, None, None]:
+    x, kernel, targets, is_kept, lse, trained = residuals
     d_sums = LogitSums(
         *(jnp.zeros_like(lse) if isinstance(d, SymbolicZero) else d for d in d_sums)
     )
@@ -284,6 +313,8 @@ def _backward(
         logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
         d_logits = d_lse * jnp.exp(logits - block_lse) + d_total
         d_logits += jnp.where(_mark_targets(logits, classes), d_target, 0)
+        if is_kept is not None:
+            d_logits = jnp.where(is_kept, d_logits, 0)
         # As in `fp32_einsum`, the products run in the precision of their operands.
         d_logits = apply_cap_vjp(logits, cap, d_logits).astype(x.dtype)
         d_block = jnp.einsum(f"btv,{subscripts}->bte", d_logits, kernel)
@@ -298,7 +329,7 @@ def _backward(
     rounded = None if trained is None else d_kernel.astype(kernel.dtype)
     # XLA would otherwise keep the wide sum until the whole backward pass has ended.
     dx, rounded = jax.lax.optimization_barrier((dx, rounded))
-    return dx, rounded, None
+    return dx, rounded, None, None
 
 
 _reduce_blocks.defvjp(_begin_gradient, _backward, symbolic_zeros=True)

@@ -355,7 +355,7 @@ class TransformerModule(nnx.Module):
 
     def factor_logits(self, x: jax.Array) -> Logits:
         """Like `compute_logits`, but leaves a long sequence's product to the loss."""
-        if not is_long(x.shape[1]) or hasattr(self, TOKEN_ROWS):
+        if not is_long(x.shape[1]):
             return self.compute_logits(x)
         return FactoredLogits(*self._list_factors(x))
 
@@ -370,21 +370,21 @@ class TransformerModule(nnx.Module):
 
     def factor_whole_logits(self, x: jax.Array) -> Logits:
         """Like `gather_logits`, but forms no long or sharded product."""
-        if hasattr(self, TOKEN_ROWS):
-            return self.gather_logits(x)
         groups = self.vocab_group, self.sequence_group
         if not (is_long(x.shape[1]) or any(groups)):
             return self.compute_logits(x)
         return WholeLogits(*self._list_factors(x), *groups)
 
-    def _list_factors(self, x: jax.Array) -> tuple[jax.Array, jax.Array, int]:
+    def _list_factors(
+        self, x: jax.Array
+    ) -> tuple[jax.Array, jax.Array, int, TokenLogits | None]:
         """Returns the fields of `FactoredLogits`."""
         x = self.norm(x)
         if self.vocab_group is not None:
             x = self.vocab_group.copy_to_group(x)
         if self.head is None:
-            return x, self.embed[...], 0
-        return x, self.head.kernel[...], 1
+            return x, self.embed[...], 0, self._compute_token_logits(x)
+        return x, self.head.kernel[...], 1, self._compute_token_logits(x)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""

@@ -42,6 +42,7 @@ class Responder:
         self._part = spec.job.parts[stage]
         self._executables = spec.get_program(stage).island.program.executables
         self._decoder = open_stage_decoder(spec.job)
+        self._train = spec.session.scheme.train
         self._note = note
         self.max_bytes = 0
         self.reset()
@@ -145,7 +146,8 @@ class Responder:
     def _decode(self, request: Decode) -> Decoded:
         if request.uses_adapters not in self._layers:
             tensors = flatten_mapping(self._layers[True], sep=".")
-            self._layers[False] = unflatten_mapping(disable_adapters(tensors), sep=".")
+            tensors = disable_adapters(tensors, self._train)
+            self._layers[False] = unflatten_mapping(tensors, sep=".")
         layers = self._layers[request.uses_adapters]
         arrays = self._decoder.compute(self._part, layers, request)
         self._num_known = request.stop

@@ -21,7 +21,12 @@ from diamond.compiler.parallelism.layers.block_loop import (
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.runtime.hub.graphs.graph import Graph, GraphModel, Ref
-from diamond.runtime.hub.graphs.interpreter import GATHER, LowRank, run_graph
+from diamond.runtime.hub.graphs.interpreter import (
+    GATHER,
+    LowRank,
+    replace_rows,
+    run_graph,
+)
 from diamond.runtime.hub.graphs.pieces import Chain, Piece, cut_graph, list_pieces
 from diamond.runtime.models.adapters import WeightAdapter
 from diamond.runtime.models.blocks import NoLoopError, apply_blocks
@@ -89,6 +94,10 @@ class GraphCall:
             adapter = getattr(owner, "adapter", None)
             if spec.role and isinstance(adapter, WeightAdapter):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
+                if adapter.dropout and not self._module.deterministic:
+                    value = value._replace(dropout=np.float32(adapter.dropout))
+            elif last == "weight" and hasattr(owner, "token_rows"):
+                value = replace_rows(value, owner.token_rows)
             tensors[name] = value
         return tensors
 

@@ -43,11 +43,22 @@ _KERNELS = {"linear": "weight", "expert_linear": "weight", "addmm": "mat2"}
 
 
 class LowRank(NamedTuple):
-    """A weight with a LoRA adapter, which stands for `weight + b @ a`."""
+    """A weight with a LoRA adapter, which stands for `weight + b @ a`.
+
+    `dropout` is the share of a linear layer's inputs that the adapter does not get.
+    """
 
     weight: Kernel
     a: jax.Array
     b: jax.Array
+    dropout: Any = None
+
+
+def replace_rows(table: jax.Array, rows: Any) -> LowRank:
+    """Returns a table with its `token_rows`, as an update with one rank for each."""
+    tokens = jnp.array(rows.tokens)
+    choice = jax.nn.one_hot(tokens, len(table), dtype=table.dtype, axis=0)
+    return LowRank(table, rows[...] - table[tokens], choice)
 
 
 def _bypass_for_gathers(jitted: Any) -> Any:
@@ -206,9 +217,9 @@ class _Frame:
     def _call(self, row: Any, node: Node, args: dict[str, Any], dtype: Any) -> Any:
         """Calls an operator, without widening its kernel or merging an adapter."""
         name = node.op.partition(".")[0]
-        ref = node.args.get(_KERNELS.get(name, ""))
+        ref = node.args.get("weight" if name == "embedding" else _KERNELS.get(name, ""))
         weight = self._values[ref.kind][ref.key] if isinstance(ref, Ref) else None
-        if isinstance(weight, Packed):
+        if isinstance(weight, Packed) and name in _KERNELS:
             return row(**args | {_KERNELS[name]: weight.astype(dtype)})
         if not isinstance(weight, LowRank):
             return row(**args)
@@ -216,10 +227,19 @@ class _Frame:
         # first would need a gradient as large as the whole weight.
         base = weight.weight.astype(dtype)
         a, b = self.read([weight.a, weight.b], dtype)
+        if name == "embedding":
+            base = widen(base)
+            return row(**args | {"weight": base}) + row(**args | {"weight": b}) @ a
+        x = args.get("mat1" if name == "addmm" else "x", 0)
+        has_dropout = weight.dropout is not None
+        if has_dropout:
+            draw = self._make_draw(len(self._values["node"]), node.batch_dim)
+            is_kept = draw(jax.random.uniform, jnp.shape(x)) >= weight.dropout
+            x = jnp.where(is_kept, x / (1 - weight.dropout).astype(dtype), 0)
         if name == "linear":
-            return row(**args | {"weight": base}) + args["x"] @ a.T @ b.T
-        if name == "addmm" and isinstance(base, Packed):
-            return row(**args | {"mat2": base}) + args["alpha"] * args["mat1"] @ b @ a
+            return row(**args | {"weight": base}) + x @ a.T @ b.T
+        if name == "addmm" and (has_dropout or isinstance(base, Packed)):
+            return row(**args | {"mat2": base}) + args["alpha"] * x @ b @ a
         return row(**args)
 
     def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:

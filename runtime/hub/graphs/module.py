@@ -21,6 +21,7 @@ from diamond.runtime.hub.graphs.head import split_head
 from diamond.runtime.models.factored_logits import FactoredLogits, Logits
 from diamond.runtime.models.layers import read_kernel
 from diamond.runtime.models.sharded_layers import PoolsVariables
+from diamond.runtime.models.token_rows import compute_token_logits
 
 
 class Layer(nnx.Module):
@@ -84,14 +85,22 @@ class GraphModule(PoolsVariables):
         has_long_rows = all(x.ndim == 2 and is_long(x.shape[1]) for x in inputs)
         if not has_long_rows or not (head := split_head(model, graph)):
             return None
-        if hasattr(find_attribute(self, head.weight.rpartition(".")[0]), "adapter"):
+        layer = find_attribute(self, head.weight.rpartition(".")[0])
+        if hasattr(layer, "adapter"):
             return None
         kernel = widen(read_kernel(find_attribute(self, head.weight)))
         [features] = self.run_graph(head.body, inputs)
         features = (head.scale * features).astype(kernel.dtype)
         if features.ndim != 3:  # A classifier has one vector for a whole row.
             return apply_cap(fp32_einsum("...e,ve->...v", features, kernel), head.cap)
-        return FactoredLogits(features, kernel, vocab_dim=0, cap=head.cap)
+        trained = None
+        if hasattr(layer, "token_rows"):
+            trained = compute_token_logits(
+                features, layer.token_rows, len(kernel), None
+            )
+        return FactoredLogits(
+            features, kernel, vocab_dim=0, trained=trained, cap=head.cap
+        )
 
     def run_graph(self, graph: Graph, inputs: Sequence[Any]) -> list[Any]:
         """Runs a graph on this module's tensors, and updates the buffers."""

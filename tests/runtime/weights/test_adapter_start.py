@@ -13,6 +13,7 @@ from flax import nnx
 import diamond
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import Failure
+from diamond.runtime.inference.decoders import disable_adapters
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.models import transformer
 from diamond.runtime.models.adapters import add_adapters
@@ -70,6 +71,9 @@ def test_a_run_starts_as_the_model_that_the_folder_describes():
     # A rank with zeros in both factors would never learn.
     tensors = read_run(Path("run")).tensors
     assert all(x.all() for name, x in tensors.items() if name.endswith("adapter.a"))
+    plain = disable_adapters(tensors, scheme.train)
+    np.testing.assert_array_equal(plain["token_rows"], tensors["embed"][[2, 4]])
+    np.testing.assert_array_equal(plain["head.token_rows"], tensors["head.token_rows"])
 
 
 @pytest.mark.parametrize(
@@ -129,11 +133,16 @@ def test_all_layouts_train_alike(strategy, train, engine, is_long, monkeypatch):
     lora = 'start = "peft", tokens = [6, 1]'
     if strategy != "tensor":
         lora += ", dropout = 0.25"
-    diamond.run(load(lora, train=f"seed = {int(is_long)}"), "alone", progress=False)
+    alone = diamond.run(
+        load(lora, train=f"seed = {int(is_long)}"), "alone", progress=False
+    )
     monkeypatch.setattr(transformer, "is_long", lambda num_tokens: is_long)
     layout = strategy and f"mesh {{ x = 2 }}\nparallelism {{ {strategy} over x }}"
     scheme = load(lora, train=train, layout=layout)
-    diamond.run(scheme, "run", engine=engine, progress=False)
+    result = diamond.run(scheme, "run", engine=engine, progress=False)
+    assert result.metrics["loss"] == pytest.approx(alone.metrics["loss"], abs=1e-5)
+    if engine == "reference":  # Its checkpoints have another layout.
+        return
     found = read_run(Path("run")).tensors
     for name, expected in read_run(Path("alone")).tensors.items():
         np.testing.assert_allclose(found[name], expected, atol=1e-5, err_msg=name)

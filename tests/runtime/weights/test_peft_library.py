@@ -8,6 +8,7 @@ import pytest
 import diamond
 from diamond.dsl.vocabulary import Call
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.hub.graphs import module
 from diamond.runtime.hub.imported.importing import import_folder
 from tests.helpers.model_folders import (
     CHAT_DATA,
@@ -76,6 +77,8 @@ def test_adapters_go_both_ways(
     adapted.save_pretrained("theirs", save_embedding_layers=options is ROWS)
     model = 'model transformer { context = 8 }\ntrain { pretrained = "base"'
     if is_imported:
+        # One model forms its logits, and the other leaves them to the loss.
+        monkeypatch.setattr(module, "is_long", lambda _: options is PATTERNS)
         import_folder(Path("base"), Path("imported"), print, length=8)
         model = 'model imported { folder = "imported" }\ntrain { remat = block'
     Path("a.diamond").write_text(f"""
