@@ -164,6 +164,14 @@ _COPIES = {
         "has the model of step 4",
         copy_every=math.inf,
     ),
+    "fewer_cuts_with_their_own_bits": _write(
+        dataclasses.replace(THREE_STAGES, is_coded=True),
+        "records step 4",
+        (faults.cut_anew, COORDINATOR),
+        "--change is passed as advised",
+        "start from the copy of step [56]",
+        copy_every=math.inf,
+    ),
     "new_cut_after_a_kill": _write(
         THREE_STAGES,
         "records step 4",

@@ -155,6 +155,18 @@ def test_each_cut_has_its_own_messages(root):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_eight_bits_by_token_train_like_eight_for_all_arrays_of_a_cut(root):
+    def train(name, codec):
+        pipeline = f"blocks = [1, 2, 2], compression = {codec}"
+        text = write_scheme(pipeline, "precision = fp64")
+        return simulate(text, root, root / name).losses
+
+    by_token = train("by_token", "rotated(bits = 8, gradient_bits = 8)")
+    assert by_token == pytest.approx(train("even", "rotated(bits = 8)"), rel=1e-10)
+
+
+@pytest.mark.slow
 def test_the_cut_follows_the_bytes_of_each_block_from_two_traces(tmp_path, monkeypatch):
     def trace(*arguments, original=slices.SlicedTrace):
         traces.append(original(*arguments))
