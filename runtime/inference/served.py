@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import RunError
 from diamond.runtime.inference.decoders import Decoder, Sampling
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import BLOCKS_FIELD, peek_at_record
 
 HOW_TO_STAY = (
     "to ask its sites, repeat the run's `diamondc serve` with --stay, have each site "
-    "repeat its `diamondc join`, and then repeat this command"
+    "repeat its `diamondc join`, and repeat this command once the sites stay"
 )
 _CREDENTIALS = struct.Struct("iII")  # These are the ids of a process, user and group.
 
@@ -94,6 +95,11 @@ def read_offer(run_dir: Path) -> Offer | None:
             case {"meta": {"fields": dict(fields)}} if BLOCKS_FIELD in fields:
                 advice = _advise_on_serving(run_dir, bool(record.get("result")))
                 raise UnavailableError(advice) from None
+        if RunDirectory(run_dir).final_model.list_saved_steps():
+            raise UnavailableError(
+                f"{run_dir} is a site's: to ask all stages, run this command at the "
+                "coordinator, while it serves with --stay"
+            ) from None
         return None
 
 

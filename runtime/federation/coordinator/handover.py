@@ -135,7 +135,9 @@ class Handover:
                         self._refused.add(connection.site)
                         gateway.send(connection, protocol.Decline())
                 self.receive(range(self._spec.num_sites))
-        if read and record.has_model and (left := sorted(self._list_unserved())):
+        staying = {x.site for x in gateway.list_ready() if x.is_dismissed}
+        left = sorted(self._list_unserved() - staying)
+        if read and record.has_model and left:
             names = gateway.label(*left)
             gateway.note(
                 f"the model has not reached site {names}: serve again for that"

@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary.queries.base_model import find_hub_model, name_base
 from diamond.runtime.assembly.stages import StageReport
 from diamond.runtime.assembly.whole_run import WholeRun, measure_data
 from diamond.runtime.federation.disclosure.stages import (
+    ANSWERS,
     COPIES,
     DIRECT,
     count_copy_bytes,
@@ -66,6 +67,8 @@ def summarize_stage(
     rows["who sees"] = f"the coordinator and every site can read all of {source} data"
     if DIRECT in optional:
         rows["who sees"] += "; a neighboring stage may learn this machine's address"
+    if ANSWERS in optional:
+        rows["prompts"] = "the coordinator may have this stage help to answer them"
     if get_folder(scheme.model):
         rows["trust"] = "the model's graph is the coordinator's, and could be crafted"
     lines = [f"{address} asks this machine to train `{scheme.name}` as site {site}:"]

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.devices import keep_precision
@@ -14,6 +15,8 @@ from diamond.runtime.failures import RunError
 from diamond.runtime.inference import decoders, placement
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.trained_run import build_model, read_run
+from diamond.runtime.models import layers
+from diamond.runtime.models.frozen_base import pack_base
 from diamond.runtime.weights.safetensors import read_metadata, read_tensors
 from tests.helpers.deep_graphs import make_model, write_deep_model
 
@@ -124,3 +127,14 @@ def test_running_out_of_memory_later_gets_the_same_advice(dense, monkeypatch):
     monkeypatch.setattr(decoders.CachedDecoder, "__call__", lambda *_: bytes(2**60))
     with pytest.raises(RunError, match=r"out of memory: .*`export`"):
         diamond.sample(dense)
+
+
+def test_a_single_token_meets_a_packed_kernel_in_a_sum_as_on_a_gpu(monkeypatch):
+    layer = layers.Dense((64,), (3, 5), ("embed", "heads", "head_dim"), std=1.0)
+    layer.kernel[...] = np.random.default_rng(0).normal(size=(64, 3, 5))
+    pack_base(layer, {"kernel": Packing("nf4", dim=-3, block=64)}, "fp32")
+    x = np.linspace(-1, 2, 64, dtype=np.float32)[None]
+    expected = layer(x)
+    monkeypatch.setattr(layers, "is_traced_for_cpu", lambda: False)
+    assert "dot_general" not in str(jax.make_jaxpr(layer)(x))
+    np.testing.assert_allclose(layer(x), expected, rtol=0, atol=1e-4)

@@ -72,6 +72,7 @@ class Group(Consortium):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(placement, "count_device_bytes", lambda device: 0)
             self.train(stays=True)
+        assert not self.coordinator.count("has not reached")
         return talking.result(PATIENCE)
 
     def read_bits(self):
@@ -101,6 +102,8 @@ def test_an_imported_model_answers_through_three_stages(tmp_path, monkeypatch):
     monkeypatch.setattr(placement, "count_device_bytes", lambda device: 0)
     with pytest.raises(RunError, match=r"weights take .* with --stay"):
         talk(group.run_dir)
+    with pytest.raises(RunError, match="run this command at the coordinator"):
+        talk(group.site_dir(1))
 
 
 @pytest.mark.slow
