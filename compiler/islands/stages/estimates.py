@@ -232,8 +232,8 @@ class StageEstimator:
         for other in self._passes.values():
             passes.adopt_traces(other)
         self._passes.setdefault(passes.keeps_inputs, passes)
-        if self._microbatches is None:  # A weighted loss traces all blocks for these.
-            self._microbatches = trace_microbatches(context, passes, shapes)
+        if self._microbatches is None:
+            self._microbatches = trace_microbatches(context, passes, shapes, part)
         messages = self._microbatches, *self._trace_ends(hosted, part)
         return _StageTracer(context, passes, hosted, shapes, messages, part)
 
@@ -402,6 +402,8 @@ class _StageTracer:
         """Returns the calls of `make_reduce` and of `make_update`."""
         context, arguments = self._context, (self._sums.gradients, self._state)
         reduce = context.shard_map(*make_reduce(context, self.passes, due))
+        # The caller traces it again, which `jit` answers from this first trace.
+        reduce = jax.jit(reduce, inline=True)
         update = context.shard_map(*make_update(context, self._clip, due))
         results = jax.eval_shape(reduce, *arguments)[1:]
         results = add_shardings(results, context.specs.per_device, context.mesh)

@@ -10,6 +10,7 @@ from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.islands.stages.cut import StagePart, find_holders
 from diamond.compiler.islands.stages.passes import StagePasses
 from diamond.compiler.islands.stages.program import plan_stage
+from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import Plan
 from diamond.compiler.step.context import StepContext, make_context
@@ -32,7 +33,7 @@ def count_stage_bytes(
     _, own, plan = plan_stage(hosted, task, batch_shapes, part)
     context = make_context(plan, own, make_abstract_mesh(plan.mesh_shape))
     passes = StagePasses(context, task, hosted, part)
-    batches = trace_microbatches(context, passes, batch_shapes)
+    batches = trace_microbatches(context, passes, batch_shapes, part)
     (_, answer), (sent, _) = passes.trace_ends(batches)
     # The abstract mesh has the devices of all replicas.
     total = count_bytes((sent, answer)) * plan.accumulate / hosted.num_replicas
@@ -45,12 +46,18 @@ def count_stage_bytes(
 
 
 def trace_microbatches(
-    context: StepContext, passes: StagePasses, batch_shapes: BatchShapes
+    context: StepContext,
+    passes: StagePasses,
+    batch_shapes: BatchShapes,
+    part: StagePart,
 ) -> Any:
     """Returns the shapes of a step's microbatches, the same for all stages."""
     specs, shapes = context.specs, dict(batch_shapes)
     in_specs = (specs.for_batch(shapes),)
-    split = context.shard_map(passes.split_batch, in_specs, specs.per_device)
+    # A weighted loss calls the model here, and equal blocks do not change any shape.
+    settings = LoopSettings(replace_blocks=None if part.form else lambda _, x: x)
+    body = configure_loop(settings)(passes.split_batch)
+    split = context.shard_map(body, in_specs, specs.per_device)
     return jax.eval_shape(split, shapes)
 
 

@@ -17,7 +17,7 @@ Sets of operations are integer bitsets, with bit i for operation i.
 
 from collections import defaultdict
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import jax
@@ -52,6 +52,7 @@ _EXPENSIVE = _parse_names("""
     expm1 nextafter erf_inv cbrt look_up
 """)
 FUSIBLE = _CHEAP | _EXPENSIVE
+_WITH_BODY = {"cond", "scan", "while", "conv_general_dilated"}
 
 
 def count_device_bytes(var: Any) -> int:
@@ -86,7 +87,7 @@ def estimate_peak_bytes(
         >>> estimate_peak_bytes(traced.jaxpr, [])
         256
     """
-    ops, env, direct_results = build_graph(jaxpr, count_bytes)
+    ops, env, direct_results = build_graph(jaxpr, cache(count_bytes))
     _mark_ancestors(ops)
     _mark_fused(ops, direct_results)
     _mark_run_times(ops)
@@ -98,14 +99,21 @@ def estimate_peak_bytes(
             bytes_freed_at[_find_last_read(ops, env[old])] += env[new].num_bytes
     peak_bytes = live_bytes = sum(bytes_freed_at.values())
 
+    # Blocks of one kind share their equations, whose bodies are analyzed only once.
+    bodies: dict[Any, int] = {}
     for index, op in enumerate(ops):
         for array in filter(_is_temporary, op.outputs):
             live_bytes += array.num_bytes
             bytes_freed_at[_find_last_read(ops, array)] += array.num_bytes
+        body_bytes = 0
+        if op.name in _WITH_BODY:
+            if (key := (id(op.params), op.shapes)) not in bodies:
+                bodies[key] = _analyze_body(op, count_bytes, is_on_cpu)
+            body_bytes = bodies[key]
         # Operands and outputs coexist during an operation, unless they share a buffer.
-        body_bytes, carry = _analyze_body(op, count_bytes, is_on_cpu)
-        reused_bytes = _count_reused_bytes(ops, index, carry)
-        peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
+        if live_bytes + body_bytes > peak_bytes:
+            reused_bytes = _count_reused_bytes(ops, index, _list_carry(op))
+            peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
         live_bytes -= bytes_freed_at[index]
     return peak_bytes
 
@@ -119,36 +127,43 @@ def _is_on_host(var: Any) -> bool:
     return bool(var.aval.memory_space == jax.memory.Space.Host)
 
 
-def _analyze_body(
-    op: OpNode, count_bytes: SizeFn, is_on_cpu: bool
-) -> tuple[int, list[ArrayNode | None]]:
-    """Returns the peak bytes inside a control-flow operation, and its loop carry."""
+def _analyze_body(op: OpNode, count_bytes: SizeFn, is_on_cpu: bool) -> int:
+    """Returns the peak bytes inside a control-flow operation."""
     estimate = partial(
         estimate_peak_bytes, count_bytes=count_bytes, is_on_cpu=is_on_cpu
     )
     if op.name == "conv_general_dilated" and is_on_cpu:
         operands = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in op.shapes]
         if not all(x.size and x.ndim > 2 and is_float(x) for x in operands):
-            return 0, []
+            return 0
         chosen = partial(convolve, num_cores=1, is_local=True, **op.params)
-        return estimate_peak_bytes(jax.make_jaxpr(chosen)(*operands).jaxpr, []), []
+        return estimate_peak_bytes(jax.make_jaxpr(chosen)(*operands).jaxpr, [])
     if op.name == "cond":
         # Only one branch runs, so the branches share their memory.
         branches = map(unwrap_jaxpr, op.params["branches"])
-        return max(estimate(branch, []) for branch in branches), []
+        return max(estimate(branch, []) for branch in branches)
     if op.name == "scan":
         body = unwrap_jaxpr(op.params["jaxpr"])
-        num_consts, num_carry = count_scan_operands(op.params)
-        carry = op.operands[num_consts : num_consts + num_carry]
+        num_consts, _ = count_scan_operands(op.params)
     elif op.name == "while":
         body = unwrap_jaxpr(op.params["body_jaxpr"])
         num_consts = op.params["body_nconsts"]
-        carry = op.operands[op.params["cond_nconsts"] + num_consts :]
     else:
-        return 0, []
+        return 0
     # A loop body maps (*consts, *carry, *xs) to (*carry, *ys).
-    aliases = zip(body.outvars[: len(carry)], body.invars[num_consts:], strict=False)
-    return estimate(body, list(aliases)), carry
+    carry = body.outvars[: len(_list_carry(op))]
+    aliases = zip(carry, body.invars[num_consts:], strict=False)
+    return estimate(body, list(aliases))
+
+
+def _list_carry(op: OpNode) -> list[ArrayNode | None]:
+    """Returns the operands that a loop updates, or none for another operation."""
+    if op.name == "scan":
+        num_consts, num_carry = count_scan_operands(op.params)
+        return op.operands[num_consts : num_consts + num_carry]
+    if op.name == "while":
+        return op.operands[op.params["cond_nconsts"] + op.params["body_nconsts"] :]
+    return []
 
 
 def _mark_ancestors(ops: list[OpNode]) -> None:
