@@ -11,8 +11,11 @@ from collections.abc import Mapping
 
 import ml_dtypes
 import numpy as np
+from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.compiler.step.task import Params, Task
+from diamond.runtime.hub.pretrained.slots import Slot
 from diamond.runtime.system.notes import NoteFn, as_warning
 from diamond.runtime.weights.lazy import LazyTensor, release_pages
 
@@ -24,27 +27,48 @@ MIN_VALUES = 256
 MAX_ERROR_RATIO = 0.7
 
 
-def warn_of_erased_tuning(
+def add_rounding_check(
+    task: Task,
+    slots: Mapping[str, Slot],
     tensors: Mapping[str, LazyTensor],
-    packings: Mapping[str, Packing],
+    *,
     source: str,
     note: NoteFn,
-) -> None:
-    """Warns once if any of `tensors`, which are named by dotted paths, is affected."""
-    for name, tensor in tensors.items():
-        packing = packings.get(name.replace(".", "/"))
-        if packing and packing.format in FORMATS and _is_near_levels(tensor, packing):
-            warning = (
-                f"`{source}` seems to have a tuning that was merged into weights in "
-                f"{packing.format}, and `base = {packing.format}` rounds much of it "
-                "away: go on from its adapters with `lora(start = ...)`, or export it "
-                "again with `--merge-into original`"
-            )
-            note(as_warning(warning))
-            return
+) -> Task:
+    """Returns a task that warns once if it loads one of `tensors` with such a tuning.
+
+    Nothing is read any earlier, since a first read may hash gigabytes of a file that
+    this machine has no use for.
+    """
+    unchecked = {
+        name: packing
+        for name in tensors
+        if (packing := task.packings.get(name.replace(".", "/")))
+        and packing.format in FORMATS
+    }
+    if not unchecked or (load_weights := task.load_weights) is None:
+        return task
+
+    def load_and_check(initial: Params) -> Params:
+        params = load_weights(initial)
+        paths = flatten_mapping(params)
+        for name, packing in list(unchecked.items()):
+            if slots[name].path in paths and is_near_levels(tensors[name], packing):
+                unchecked.clear()
+                warning = (
+                    f"`{source}` seems to have a tuning that was merged into weights "
+                    f"in {packing.format}, and `base = {packing.format}` rounds much "
+                    "of it away: go on from its adapters with `lora(start = ...)`, or "
+                    "export it again with `--merge-into original`"
+                )
+                note(as_warning(warning))
+                break
+        return params
+
+    return task._replace(load_weights=load_and_check)
 
 
-def _is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
+def is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
     """Returns whether a kernel lies close to a format's levels, but not on them."""
     rank = len(tensor.shape)
     dims = packing.order_dims(rank)

@@ -46,7 +46,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.hub.pretrained.adapter_start import start_adapters
 from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.hub.pretrained.hugging_face_params import map_params
-from diamond.runtime.hub.pretrained.rounding import warn_of_erased_tuning
+from diamond.runtime.hub.pretrained.rounding import add_rounding_check
 from diamond.runtime.hub.pretrained.shards import Shards
 from diamond.runtime.hub.pretrained.slots import Slot, fill_slots, find_slots
 from diamond.runtime.models.adapters import is_adapter_param
@@ -281,7 +281,6 @@ def _replace_initial_values(
     adapters = adapt(all_slots, tensors)
     formats = {name: _list_formats(x) for name, x in tensors.items()}
     floats = {name: tensors[name] for name in slots if formats[name] == {"floats"}}
-    warn_of_erased_tuning(floats, task.packings, source, note)
     rounded = []
     for name in slots:
         if packing := task.packings.get(name.replace(".", "/")):
@@ -294,7 +293,8 @@ def _replace_initial_values(
         fact = f"`lora` rounds {format_names(rounded, 3)}, which `{source}` stores"
         note(as_warning(f"{fact} in another form than `base`: {_KEEP_ADVICE}"))
     slots |= {name: all_slots[name] for name in adapters}
-    return fill_slots(task, slots, tensors | adapters, note)
+    task = fill_slots(task, slots, tensors | adapters, note)
+    return add_rounding_check(task, slots, floats, source=source, note=note)
 
 
 def _list_formats(x: LazyTensor) -> set[str | None]:

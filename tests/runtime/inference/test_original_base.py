@@ -4,6 +4,7 @@ import json
 import shutil
 from dataclasses import replace
 
+import jax
 import ml_dtypes
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.hub.pretrained.rounding import warn_of_erased_tuning
+from diamond.runtime.hub.pretrained.rounding import is_near_levels
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.weights.safetensors import read_tensors
 from tests.helpers.model_folders import damage_tensor, write_chat_project
@@ -50,7 +51,11 @@ def test_the_export_and_the_next_run_say_what_rounding_does(project, target):
     notes = []
     export_weights(root / "run", root / target, merge_into=target, note=notes.append)
     second = replace(scheme, train=replace(scheme.train, pretrained=target))
-    open_session(second, root, note=notes.append)
+    task = open_session(second, root, note=notes.append).task
+    assert "seems to have" not in str(notes)  # Planning reads no weights.
+    shapes = jax.eval_shape(task.init, jax.random.key(0))
+    blank = jax.tree.map(lambda x: jax.device_put(np.zeros(x.shape, x.dtype)), shapes)
+    task.load_weights(task.load_weights(blank))
     advice = [note for note in notes if "--merge-into original" in note]
     assert len(advice) == (2 if target == "rounded" else 0)
 
@@ -78,9 +83,7 @@ def test_the_warning_comes_if_an_update_is_lost(name):
         return packing.unpack(packing.pack(kernel))
 
     def warns(kernel):
-        notes = []
-        warn_of_erased_tuning({"w": kernel}, {"w": packing}, "tuned", notes.append)
-        return bool(notes)
+        return is_near_levels(kernel, packing)
 
     def measure_surviving(base, update):
         change = round_values(base + update) - round_values(base)
