@@ -22,7 +22,7 @@ def print_next_steps(run_dir: Path) -> None:
     from diamond.runtime.hub.pretrained.omitted import OMITTED
 
     run = RunDirectory(run_dir)
-    if run.final_model.list_saved_steps():
+    if is_stage := bool(run.final_model.list_saved_steps()):
         run = run.final_model
     # The run has succeeded, and must not fail for lack of advice.
     with contextlib.suppress(OSError, ValueError, LookupError, SchemeError):
@@ -42,6 +42,11 @@ def print_next_steps(run_dir: Path) -> None:
                 "commands need all of them here, and download any from the Hub; if the "
                 "model fits no card, `sample` needs JAX_PLATFORMS=cpu and enough RAM"
             )
+            if not is_stage and isinstance(scheme.data, Chats | Text):
+                print_note(
+                    "`sample` can use the sites' cards instead: serve again with "
+                    "--stay, and have each site join again"
+                )
 
 
 def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
@@ -57,7 +62,7 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
     has_base = scheme.train.pretrained or get_folder(scheme.model)
     if commands and has_base and scheme.train.adapt:
         commands["share its adapters"] = f"export {run} --adapter --to adapter"
-        if isinstance(scheme.model, Transformer) and not scheme.train.groups:
+        if _suits_gguf(scheme):
             commands["use llama.cpp"] = f"export {run} --adapter --to adapter.gguf"
         commands["merge them"] = f"export {run} --to tuned"
     else:
@@ -65,3 +70,11 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
     width = max(map(len, commands))
     lines = [f"  {aim:<{width}}  diamondc {words}" for aim, words in commands.items()]
     return [f"{run_dir} has the model:", *lines]
+
+
+def _suits_gguf(scheme: Scheme) -> bool:
+    """Returns whether an adapter for llama.cpp can be expected to hold the tuning."""
+    train = scheme.train
+    if not (isinstance(scheme.model, Transformer) and train.adapt) or train.groups:
+        return False
+    return not (scheme.model.tied and train.adapt.tokens)
