@@ -20,11 +20,12 @@ import ml_dtypes
 import numpy as np
 from tokenizers import Tokenizer, models
 
+from benchmarks.large_models.hollow import CONFIGS
 from benchmarks.large_models.random_llama import INDEX, STRETCH, Shapes, write_file
 
-# These numbers of blocks make downloads of 8.6 and 8.7 GB. Gemma 3 4B is whole, and
-# Qwen3 30B-A3B has 48 blocks of 128 experts.
-LAYERS = {"gemma3": 34, "qwen3_moe": 6}
+# These numbers of blocks make downloads of 8.1 to 8.7 GB. Gemma 3 4B is whole, Qwen3
+# 30B-A3B has 48 blocks of 128 experts, and Qwen3.5-27B has 64 blocks.
+LAYERS = {"gemma3": 34, "qwen3_moe": 6, "qwen3_5": 4}
 TENSORS_PER_FILE = 400
 
 
@@ -42,6 +43,9 @@ def write_download(folder: Path, name: str, layers: int, vocabulary: int) -> Non
         vision |= {"num_hidden_layers": min(layers, 27), "num_attention_heads": 16}
         vision |= {"image_size": 896, "vision_use_head": False}
         config = hf.Gemma3Config(text_config=text, vision_config=vision)
+    elif name == "qwen3_5":
+        text |= {"vocab_size": vocabulary or 248320}
+        config = hf.AutoConfig.for_model(**CONFIGS["Qwen3.5-27B"] | text)
     else:
         text |= {"vocab_size": vocabulary or 151936, "head_dim": 128}
         config = hf.Qwen3MoeConfig(**text)

@@ -131,13 +131,10 @@ class GraphCall:
             keeps_call = len(piece.writes) == 1
         # A shared trace would hide the calls of `gather_batch` from the compiler.
         gathers = any(node.op.startswith(GATHER) for node in piece.graph.nodes)
+        run = checkpoint_block(functools.partial(_run_kind, kind, operands), remat)
+        if piece.block and not gathers:
+            run = functools.partial(_share_kinds(remat, keeps_call), kind, operands)
         with scope:
-            if piece.block and not gathers:
-                run = functools.partial(_share_kinds(remat, keeps_call), kind, operands)
-            else:
-                run = checkpoint_block(
-                    functools.partial(_run_kind, kind, operands), remat
-                )
             outputs, updates = run(saved)
         self._update(layer, updates)
         return list(outputs)

@@ -88,6 +88,8 @@ def skip_repeats(module: Any, function: Any, empties: bool = True) -> Iterator[A
     `empties`, only the first block of each kind keeps its layers, and the function
     raises an error if another is called in a new way, such as with a mask where the
     first had none. Without it, that block is traced, and becomes a source too.
+
+    Outside a trace, a repeat returns its input.
     """
     blocks = {name: module.get_submodule(name) for name in find_blocks(module)}
     indices = _find_indices(blocks)
@@ -199,8 +201,12 @@ def _call_block(
     ids = list(map(id, inputs))
     form = repr((kind, [*map(_describe_value, leaves)], [*map(ids.index, ids)]))
     mark = torch.ops.diamond_blocks.mark
+    if not torch.compiler.is_exporting():
+        # No copy of the source will run, so a block with another mask is no repeat.
+        form += repr(ids[1:])
+        mark = _skip_mark
     if form in traced:
-        source, tree, rest = traced[form]
+        source, tree, rest, _ = traced[form]
         return tree_unflatten([mark(inputs[0], inputs, name, source), *rest], tree)
     result = forward(*args, **kwargs)
     (first, *rest), tree = tree_flatten(result)
@@ -210,8 +216,13 @@ def _call_block(
     gives_more = any(x is not None for x in rest) or any(a is not b for a, b in pairs)
     if gives_more or _describe_value(first) != _describe_value(inputs[0]):
         return result
-    traced[form] = name, tree, rest
+    # The further inputs are kept, so that no other tensor can get the same `id`.
+    traced[form] = name, tree, rest, inputs[1:]
     return tree_unflatten([mark(first, inputs, name, name), *rest], tree)
+
+
+def _skip_mark(x: Any, *_: Any) -> Any:
+    return x
 
 
 def _list_leaves(value: Any) -> list[Any]:

@@ -5,6 +5,11 @@ wrong wiring shows as a wrong block. Where a block's result differs from PyTorch
 by rounding, PyTorch's takes its place, so that rounding does not pile up with depth.
 Any larger difference is carried on to the logits.
 
+Only the first block of each kind is computed in full. In all others, both sides apply
+the large matrices to a few tokens, which saves most of the work. The rest of such a
+block still gets the whole row, since the graph takes no other length, and since a short
+row would hide a wrong window of attention.
+
 Both sides read a block's weights at about the same time, which makes one pass over the
 disk. This module needs no PyTorch. `weightless.py` runs that side.
 """
@@ -23,7 +28,7 @@ from diamond.compiler.compat.compilation import UNOPTIMIZED
 from diamond.runtime.hub.graphs.graph import GraphModel, Node, Ref, map_refs
 from diamond.runtime.hub.graphs.interpreter import run_graph
 from diamond.runtime.hub.graphs.operators.table import OPERATORS
-from diamond.runtime.hub.graphs.pieces import Piece, cut_pieces
+from diamond.runtime.hub.graphs.pieces import Piece, cut_graph, cut_pieces, list_pieces
 from diamond.runtime.hub.imported.sliced_weights import SLICED_OPERATORS, SlicedWeights
 
 # The graph's logits may differ from PyTorch's by this fraction of the largest logit.
@@ -36,6 +41,18 @@ ROUNDING, BLOCK_TOLERANCE = 1e-4, 1e-2
 _SMALL_PIECE = 2**20
 _run_unoptimized = jax.jit(run_graph, static_argnums=0, compiler_options=UNOPTIMIZED)
 _attend = OPERATORS["scaled_dot_product_attention"]
+
+
+def list_repeated_weights(model: GraphModel) -> frozenset[str]:
+    """Returns the weights of linear layers in all blocks but the first of each kind."""
+    pieces = list_pieces(cut_graph(model, model.graphs["eval"]).steps)
+    firsts = {piece.graph: piece.block for piece in reversed(pieces)}
+    repeats = set(model.blocks).difference(firsts.values())
+    return frozenset(
+        node.args["weight"].key
+        for node in model.graphs["eval"].nodes
+        if node.block in repeats and node.op.partition(".")[0] == "linear"
+    )
 
 
 class Comparison:

@@ -42,7 +42,7 @@ from diamond.runtime.hub.graphs.operators.attention import CAUSAL_ATTENTION
 from diamond.runtime.hub.graphs.pieces import describe_blocks, describe_cuts
 from diamond.runtime.hub.imported import download
 from diamond.runtime.hub.imported.attention_masks import trace_with_built_in_attention
-from diamond.runtime.hub.imported.comparison import Comparison
+from diamond.runtime.hub.imported.comparison import Comparison, list_repeated_weights
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.layout import Layout
 from diamond.runtime.hub.imported.open import open_imported, read_graph
@@ -260,7 +260,13 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     download.write_weights(source, to, layout, own, log)
 
     stored = read_graph(to)
-    weights = replace(loaded.weights, tensors=download.open_weights(to, verifies=False))
+    # Both sides must sample the same layers, and PyTorch's can do so only in these.
+    linear = {
+        f"{k}.weight" for k, x in model.named_modules() if type(x) is torch.nn.Linear
+    }
+    sampled = list_repeated_weights(stored).intersection(linear, loaded.weights.tensors)
+    originals = replace(loaded.weights, sampled=sampled)
+    weights = replace(originals, tensors=download.open_weights(to, verifies=False))
     # A graph with dropout cannot be compared, but JAX must at least accept it.
     if traced.graphs["train"] is not traced.graphs["eval"]:
         shapes: Any = {name: spec.value for name, spec in stored.tensors.items()}
@@ -269,7 +275,7 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
         run_graph.eval_shape(stored.graphs["train"], [x], shapes, jax.random.key(0))
     comparison = Comparison(stored, weights, x)
     log("comparing the graph with PyTorch")
-    reading = stream_weights(model, loaded.weights, "comparing", log)
+    reading = stream_weights(model, originals, "comparing", log)
     with reading, keep_in_step(model, comparison):
         logits = call(torch.tensor(x)).numpy()
         finding = comparison.finish(logits)

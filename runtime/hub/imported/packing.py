@@ -9,9 +9,11 @@ no positions, and gets the number of each token's document instead.
 
 Some models carry a state from token to token, as Mamba does, or ignore the positions.
 The import therefore tests each model, and one that fails keeps a graph without packing.
+The test takes a whole row, but only the first block of each kind.
 """
 
 import functools
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -64,11 +66,20 @@ def add_packing(model: Any, feed: Any, log: LogFn) -> Any:
 
 def _separates(model: Any, call: Callable[[Any], Any], row: Any, start: int) -> bool:
     """Returns whether the document from `start` on has the logits that it has alone."""
+    from diamond.runtime.hub.graphs.torch_blocks import skip_repeats
+
+    def measure_errors(run: Callable[..., Any]) -> Any:
+        alone = run(lambda: model(row[:, start:], use_cache=False)).logits[0]
+        return (run(call, row)[0, start:] - alone).abs().amax(1) / alone.abs().max()
+
     try:
-        alone = model(row[:, start:], use_cache=False).logits[0]
-        errors = (call(row)[0, start:] - alone).abs().amax(1) / alone.abs().max()
-    except Exception:  # A model without positions may refuse them in any way.
-        return False
+        with skip_repeats(model, operator.call, empties=False) as run_distinct:
+            errors = measure_errors(run_distinct)
+    except Exception:  # A block may read its own index, or need one that was skipped.
+        try:
+            errors = measure_errors(operator.call)
+        except Exception:  # A model without positions may refuse them in any way.
+            return False
     # A state that leaks changes at least the first tokens, and a wrong position changes
     # most. Single later tokens may differ because a router was close to a tie.
     return bool(max(errors[:4].max(), np.median(errors)) <= TOLERANCE)

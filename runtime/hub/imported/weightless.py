@@ -99,9 +99,14 @@ def stream_weights(
     sizes = {block: sum(x.nbytes for x in block.parameters()) for block in blocks}
     total = num_calls * sum(sizes.values())
     gauge = Gauge(f"{verb} blocks in fp32", total, log, is_link=False)
-    with contextlib.ExitStack() as hooks, torch.no_grad(), _Reading(model, weights):
-        for block in sizes:
-            hooks.push(block.register_forward_hook(lambda x, *_: gauge.add(sizes[x])))
+
+    def count(layer: Any, *_: Any) -> None:
+        if layer in sizes:
+            gauge.add(sizes[layer])
+
+    # With a hook of its own, each block would look unlike all others to `skip_repeats`.
+    hook = torch.nn.modules.module.register_module_forward_hook(count)
+    with hook, torch.no_grad(), _Reading(model, weights):
         yield
 
 

@@ -13,6 +13,7 @@ from diamond.runtime.hub.imported.comparison import (
     Comparison,
     _attend,
     _attend_by_heads,
+    list_repeated_weights,
 )
 from diamond.runtime.hub.imported.layout import Layout, Part, Recipe
 from diamond.runtime.hub.imported.sliced_weights import SlicedWeights
@@ -102,6 +103,17 @@ def test_slices_give_the_results_of_the_whole(small_slices, monkeypatch):
     for name in "et":
         found = weights.expert_linear(X[0], ids, name, bias, name == "t")
         assert np.allclose(found, expected, atol=1e-5)
+
+
+def test_only_the_first_block_of_each_kind_multiplies_all_tokens(monkeypatch):
+    model = make_model()
+    model.graphs["eval"].nodes[7].args["bias"] = 1.0
+    repeated = list_repeated_weights(model)
+    assert TENSORS.keys() - repeated == {"layers.0.w", "layers.7.w"}
+    monkeypatch.setattr(sliced_weights, "SAMPLED_TOKENS", 3)
+    found = SlicedWeights(TENSORS, sampled=repeated).linear(X[:1], "layers.8.w")
+    expected = X[:1, [0, 0, 0, 3, 3, 3, 6]] @ TENSORS["layers.8.w"].T
+    assert np.allclose(found, expected, atol=1e-5)
 
 
 def test_a_large_weight_is_never_widened_whole(monkeypatch):

@@ -91,3 +91,27 @@ def test_a_wrong_block_is_named(monkeypatch, convert):
     monkeypatch.setattr(importing, "format_model", spoil)
     with pytest.raises(SetupError, match=r"block `model\.layers\.2` differs"):
         convert("phi4_mini", 9)
+
+
+def test_repeats_are_not_tested_for_packing_but_a_wrong_weight_in_one_shows(
+    monkeypatch, convert
+):
+    def spoil(*arguments, **options):
+        assert {x.split(".")[2] for x in multiplied} == {"0"}
+        tensors = open_weights(*arguments, **options)
+        return tensors | {name(2): tensors[name(1)]}
+
+    def linear(
+        self, x, weight, bias=None, original=sliced_weights.SlicedWeights.linear
+    ):
+        multiplied[weight] = weight in self.sampled
+        return original(self, x, weight, bias)
+
+    multiplied = {}
+    name = "model.layers.{}.mlp.down_proj.weight".format
+    monkeypatch.setattr(sliced_weights.SlicedWeights, "linear", linear)
+    monkeypatch.setattr(sliced_weights, "SLICE_VALUES", 500)
+    monkeypatch.setattr(importing.download, "open_weights", spoil)
+    with pytest.raises(SetupError, match=r"block `model\.layers\.2` differs"):
+        convert("phi4_mini", 67)
+    assert [multiplied[name(index)] for index in range(3)] == [False, True, True]
