@@ -5,6 +5,7 @@ Tracing the model is slow, so candidates that divide it over the devices in the 
 share one trace.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
@@ -216,6 +217,15 @@ class Pricer:
         if not candidate.runs:
             return Rejection(values, refuse_engine(scheme, self._engine))
         return candidate
+
+    def trace_stages(self, values: Values) -> None:
+        """Traces any stages on hosts that these values give, to scale others from them.
+
+        If these are the values that win, no further trace is needed.
+        """
+        with contextlib.suppress(SchemeError):
+            if find_planned_stages(self.load(values), self._engine):
+                self.price(values)
 
     def reprice(self, candidate: Candidate, penalty: Penalty | None) -> Candidate:
         """Returns a candidate with another penalty. An unknown one counts as 1."""

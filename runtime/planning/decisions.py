@@ -9,10 +9,12 @@ import itertools
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from diamond.compiler.cost.machine import crosses_hosts
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.plan import MeshAxis
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import REPLICAS, Hole, find_implied_holes
 from diamond.dsl.legality.training import get_batch_size
@@ -79,12 +81,14 @@ class Decision(NamedTuple):
         is_layout: Whether they change how a replica computes, and not its exchanges.
         holes: The holes.
         options: The ways to fill them, from the one that changes training the least.
+        guess: The settings of a pipeline that are likely to win, if any are open.
     """
 
     axis: str | None
     is_layout: bool
     holes: tuple[Hole, ...]
     options: tuple[Values, ...]
+    guess: Values = MappingProxyType({})
 
     @property
     def is_cut(self) -> bool:
@@ -148,25 +152,40 @@ def _adapt_options(
     batch = get_batch_size(scheme) or 0
     rows = batch // math.gcd(batch, scheme.train.accumulate * math.prod(sizes))
     counts = pipelines.list_microbatches(rows)
+    count, codec = _guess_pipeline(scheme, axis, counts)
     if not decision.is_free_strategy:
-        return decision._replace(options=_list_options(decision.holes, counts[1:]))
+        likely = {}
+        for hole in decision.holes:
+            if hole.kind == "pipeline_compression" and not hole.domain:
+                likely[hole.path] = codec
+            elif hole.path.endswith(".microbatches") and count > 1 and not hole.domain:
+                likely[hole.path] = str(count)
+        listed = _list_options(decision.holes, counts[1:])
+        return decision._replace(options=listed, guess=likely)
     texts = list(STRATEGIES)
     texts += [EXPERT] if find_own_experts(scheme.model) else ()
     texts += TABLE_STRATEGIES if isinstance(scheme.model, Clicks | PluginModel) else ()
-    most, codec = _BUS_MICROBATCHES, "none"
     if crosses_hosts(axis):
         # Once the two that send the least are priced, bounds often rule out the rest.
         texts.sort(key=lambda text: (text != _PIPELINE, text != REPLICAS))
-        most = _NETWORK_MICROBATCHES
-        is_wide = not getattr(scheme.model, "boundary", None)
-        if is_wide and (axis.bandwidth or 0) < _THIN_BANDWIDTH:
-            is_tuning = pipelines.tunes_adapters(scheme)
-            leanest = pipelines.make_leanest(axis.size, is_tuning=is_tuning)
-            codec = pipelines.format_codec(leanest)
-    count = max((x for x in counts if x <= most * axis.size), default=1)
     guess = {_PIPELINE: pipelines.write(count, codec)}
     options = ({decision.holes[0].path: guess.get(text, text)} for text in texts)
     return decision._replace(options=tuple(options))
+
+
+def _guess_pipeline(
+    scheme: Scheme, axis: MeshAxis, counts: Sequence[int]
+) -> tuple[int, str]:
+    """Returns the number of microbatches and the codec that usually suit an axis."""
+    most = _NETWORK_MICROBATCHES if crosses_hosts(axis) else _BUS_MICROBATCHES
+    count = max((x for x in counts if x <= most * axis.size), default=1)
+    is_thin = crosses_hosts(axis) and (axis.bandwidth or 0) < _THIN_BANDWIDTH
+    if not is_thin or getattr(scheme.model, "boundary", None):
+        return count, "none"
+    leanest = pipelines.make_leanest(
+        axis.size, is_tuning=pipelines.tunes_adapters(scheme)
+    )
+    return count, pipelines.format_codec(leanest)
 
 
 def sort_decisions(

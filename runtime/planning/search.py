@@ -90,6 +90,10 @@ class Search:
             SchemeError: If no values make the file valid.
             InvalidSchemeError: If none make it fit its model or data.
         """
+        if guess := {k: x for each in self.decisions for k, x in each.guess.items()}:
+            self.pricer.trace_stages(
+                {**next(iter_combinations(self.decisions)), **guess}
+            )
         # Reversed, so that the decisions that come first keep their first option.
         best = _find_first(self._price, {}, self.decisions[::-1])
         if isinstance(best, Rejection):

@@ -246,6 +246,8 @@ def _scale_stage(
 
     # An unknown part of the temporaries does not grow with the examples.
     least = {name: int(min(growth, 1) * n) for name, n in stage.temporaries.items()}
+    for name in least.keys() & _WEIGHT_READS:  # The kept inputs are known to grow.
+        least[name] += int(max(growth - 1, 0) * stage.kept)
     return resize_messages(stage, old, new)._replace(
         plan=replace(stage.plan, accumulate=round(stage.plan.accumulate / growth)),
         programs=programs,

@@ -89,6 +89,14 @@ def test_open_microbatches_go_up_to_one_example_each():
     assert list_options(text)[f"{SITE}.microbatches"][-2:] == ["192", "384"]
 
 
+def test_open_settings_of_a_pipeline_take_one_trace_if_the_guess_wins():
+    pipeline = "pipeline(microbatches = auto, compression = auto) over"
+    text = write("layers = 2", batch=8, sites=2).replace("auto over", pipeline)
+    search, best, _ = plan(text)
+    assert best.hosted.pipeline.microbatches == 8 and not best.scaled_at
+    assert search.pricer.stages.num_traced == 1
+
+
 def test_expert_is_tried_only_for_a_mixture():
     assert decisions.EXPERT in list_options(write("layers = 3; experts = 6"))[SITE]
     assert decisions.EXPERT not in list_options(write())[SITE]
