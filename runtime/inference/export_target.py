@@ -110,11 +110,13 @@ def find_stale_chat_files(directory: Path, files: Files) -> list[Path]:
     """Returns the unedited tokenizer files of earlier adapters that `files` lack."""
     with contextlib.suppress(*READ_ERRORS):
         checksums = dict(json.loads(read_metadata(directory / ADAPTER_FILE)[FILES_KEY]))
-        others = (
-            directory / name for name in list_files(directory) if name not in files
-        )
         return [
-            x for x in others if checksums.get(x.name) == zlib.crc32(x.read_bytes())
+            path
+            for name in list_files(directory)
+            if name not in files
+            and checksums.get(name)
+            == zlib.crc32((path := directory / name).read_bytes())
+            and (path.parent == directory or not path.parent.is_symlink())
         ]
     return []
 

@@ -224,12 +224,18 @@ def test_an_adapter_finds_its_base_from_anywhere(tune, base, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("own", [{}, {"template": "plain"}, {"tokenizer": "t.json"}])
-def test_an_adapter_is_said_to_lack_the_runs_own_template(tune, base, tmp_path, own):
+def test_an_adapter_has_the_runs_own_template(tune, base, tmp_path, own):
     shutil.copy(base / "tokenizer.json", base.parent / "t.json")
-    run, warnings = tune(data=diamond.Chats(files="c", **own)), []
-    export.export_weights(run, tmp_path / "out", adapter=True, warn=warnings.append)
-    assert len(warnings) == len(own)
-    assert all(f"another `{name}`" in warnings[0] for name in own)
+    to = tmp_path / "out"
+    diamond.export(tune(data=diamond.Chats(files="c", **own)), to, adapter=True)
+    files = read_all(to)
+    assert ("tokenizer.json" in files) == bool(own)
+    assert (b"Assistant:" in files.get("chat_template.jinja", b"")) == (
+        "template" in own
+    )
+    # Other adapters in that folder must not inherit these files.
+    diamond.export(tune(), to, adapter=True)
+    assert read_all(to).keys() == {"adapter_config.json", "adapter_model.safetensors"}
 
 
 def test_an_export_has_the_license_and_keeps_your_model_card(tune, base, tmp_path):
