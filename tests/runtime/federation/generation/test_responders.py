@@ -122,8 +122,10 @@ def play(tmp_path_factory):
     root = tmp_path_factory.mktemp("stage")
     executables = SimpleNamespace(consolidate=lambda state, keeps_dims: {})
     island = SimpleNamespace(program=SimpleNamespace(executables=executables))
+    job = open_job(write_scheme(root), root)
     spec = SimpleNamespace(
-        job=open_job(write_scheme(root), root),
+        job=job,
+        session=job.session,
         get_program=lambda stage: SimpleNamespace(island=island),
     )
 
