@@ -9,27 +9,20 @@ The exit code is 1 if the prediction is off by more than 15 %.
 """
 
 import argparse
-import contextlib
 import json
-import os
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.common import network
-from benchmarks.sites.federation.study import DIAMONDC, PORT
+from benchmarks.common.served_run import DIAMONDC, Rates, start_run
 from diamond.runtime.storage.event_log import iter_events
 
 BOUND = 0.15
-MAX_SECONDS = 1200
 # The latency of each site's link. The coordinator's own link has none.
 DELAY_SECONDS = 0.02
-# With a burst of one frame, no message passes faster than its link's rate.
-BURST_BYTES = 1600
 
 
 class Setting(NamedTuple):
@@ -87,42 +80,12 @@ SETTINGS = {
 
 def serve(setting: Setting, folder: Path) -> tuple[float, network.Traffic]:
     """Returns the seconds of a run, and what the coordinator's link has carried."""
-    run, jobs = folder / "3", list[subprocess.Popen[bytes]]()
-    with contextlib.ExitStack() as stack:
-        *sites, hub = stack.enter_context(network.opened(4)).hosts
-        log = stack.enter_context((folder / "log").open("ab"))
-        # A killed site would leave its compiled programs in the user's cache.
-        env = os.environ | {"XDG_CACHE_HOME": str(folder)}
-
-        def start(host: network.Host, *words: str) -> None:
-            up, down = (f"{x[host.rank]}kbit" for x in (setting.up, setting.down))
-            host.shape(up, str(BURST_BYTES), down)
-            stack.enter_context(network.delayed(host, DELAY_SECONDS))
-            command = host.inside(*DIAMONDC, *words, "--out", str(host.rank))
-            job = subprocess.Popen(command, cwd=folder, env=env, stdout=log, stderr=log)
-            jobs.append(job)
-            stack.callback(job.wait)
-            stack.callback(job.kill)
-
-        def wait_until(condition: Callable[[], bool]) -> float:
-            deadline = time.monotonic() + MAX_SECONDS
-            while not condition():
-                if any(job.poll() for job in jobs) or time.monotonic() > deadline:
-                    sys.exit((folder / "log").read_text())
-                time.sleep(0.2)
-            return time.monotonic()
-
-        start(hub, "serve", "s.diamond", f"--listen={hub.address}:{PORT}")
-        wait_until((run / "sites/sites.json").exists)
-        for site in sites:
-            invite = *DIAMONDC, "invite", str(run), "--site", str(site.rank)
-            code = subprocess.check_output(invite, stderr=log, text=True)
-            start(site, "join", code.strip(), "--yes")
-        wait_until((run / "events.jsonl").exists)
-        begun = wait_until(lambda: any(iter_events(run, ["begun"])))
-        before = hub.traffic()
-        model = run / f"checkpoints/step-{setting.steps:08}/MANIFEST.json"
-        return wait_until(model.exists) - begun, hub.traffic() - before
+    links = list(map(Rates, setting.up, setting.down))
+    with start_run(folder / "s.diamond", links, DELAY_SECONDS) as run:
+        begun = run.wait_until(lambda: any(iter_events(run.directory, ["begun"])))
+        before = run.hub.traffic()
+        model = run.directory / f"checkpoints/step-{setting.steps:08}/MANIFEST.json"
+        return run.wait_until(model.exists) - begun, run.hub.traffic() - before
 
 
 def main() -> None:
