@@ -27,7 +27,7 @@ TITLES = {
 }
 INDEX = "README"
 # These files have a page, although an argument of another term selects them.
-_VARIANTS = ("token_bits",)
+_VARIANTS = ("token_bits", "token_prediction")
 _LABEL = re.compile(
     r"^(Cost|Special cases|Defaults|Pitfalls|References)([:,])", re.MULTILINE
 )

@@ -317,3 +317,8 @@ class Rotated(Term):
         exclusive_minimum=0,
         maximum=8,
     )
+    predict: bool | None = arg(
+        "whether each token's activations are sent as their difference from similar "
+        "tokens of the message, which lowers the error; by default they are not",
+        default=None,
+    )

@@ -29,6 +29,8 @@ _ERROR_RATIO = 3.4
 # one, for SmolLM2-135M-Instruct. `benchmarks/fine_tuning/pipeline_codecs.py gradient`
 # measures it.
 _COSINES = {2: 0.816, 3: 0.94, 4: 0.974, 5: 0.993, 6: 0.998, 7: 0.9996, 8: 0.9999}
+# `predict` is taken to leave this share of the error, which is about half a bit.
+_PREDICTED_ERROR = 0.55
 # The other codecs count as `rotated` with the most bits that do no better there.
 _INT8_BITS = 5
 _CAST_BITS = {"bf16": 8, "fp16": 8, "fp8_e4m3": 5, "fp8_e5m2": 4}
@@ -155,7 +157,8 @@ def estimate_excess(codec: Rotated, num_stages: int) -> float:
     excess = 0.0
     for cut in range(num_stages - 1):
         bits = int(count_bits(codec, cut, is_gradient=False))
-        excess -= 2 * math.log(_COSINES[bits]) / (num_stages - 1)
+        share = _PREDICTED_ERROR if codec.predict else 1
+        excess -= 2 * share * math.log(_COSINES[bits]) / (num_stages - 1)
         if codec.gradient_bits:
             mean_bits = count_bits(codec, cut, is_gradient=True)
             error = _ONE_BIT_ERROR / _ERROR_RATIO ** (mean_bits - 1)

@@ -7,7 +7,7 @@ from diamond.dsl.vocabulary import Pipeline, Rotated
 
 
 def draw_cut_bits(pipeline: Pipeline, num_stages: int) -> Pipeline:
-    """Gives most pipelines with `rotated` lists of bits, or bits by token."""
+    """Gives most pipelines with `rotated` lists of bits, bits by token or `predict`."""
     codec = pipeline.compression
     if not isinstance(codec, Rotated):
         return pipeline
@@ -21,6 +21,9 @@ def draw_cut_bits(pipeline: Pipeline, num_stages: int) -> Pipeline:
 
     gradient_bits = draw((0.7, 2.5, 4.0)) if rng.random() < 0.7 else None
     codec = dataclasses.replace(
-        codec, bits=draw((3, 4, 8)), gradient_bits=gradient_bits
+        codec,
+        bits=draw((3, 4, 8)),
+        gradient_bits=gradient_bits,
+        predict=rng.choice((None, True)),
     )
     return dataclasses.replace(pipeline, compression=codec)

@@ -23,7 +23,7 @@ from diamond.compiler.exchange.own_codec import make_own_codec
 from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.integers import max_abs, quantize
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.compiler.parallelism.stages import rotated, token_bits
+from diamond.compiler.parallelism.stages import rotated, token_bits, token_prediction
 from diamond.dsl.vocabulary import Cast, Int8, Rotated
 from diamond.dsl.vocabulary.plugins import PluginCodec
 
@@ -90,6 +90,8 @@ def _encode(
             return token_bits.encode(tokens, activations, mean_bits)
         case Rotated(bits=bits):
             assert isinstance(bits, int)
+            if codec.predict and not is_gradient:
+                return token_prediction.encode(tokens, bits)
             return rotated.encode(tokens, bits, is_gradient=is_gradient)
         case PluginCodec():
             own = _fit_own_codec(codec, width=tokens.shape[1])
@@ -120,6 +122,8 @@ def _decode(codec: StageCodec, payload: Any, dtype: DTypeLike, width: int) -> ja
         own = _fit_own_codec(codec, width)
         padded = own.decode(payload, dtype).reshape(-1, round_up(width, own.block))
         return padded[:, :width]
+    if isinstance(payload, token_prediction.PredictedTokens):
+        return token_prediction.decode(payload, dtype)
     if isinstance(payload, token_bits.TokenPlanes):
         return token_bits.decode(payload, dtype)
     if isinstance(codec, Rotated):

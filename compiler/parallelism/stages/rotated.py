@@ -58,7 +58,8 @@ a value is not finite, or its square overflows fp32, the whole message decodes t
 
 Defaults: 4 bits, with a squared error e of 1.2 %. Each further bit divides the error by
 about 3.4. Fewer than 4 bits visibly change what a pretrained model computes. Rounding
-is to the nearest level, since stochastic rounding would double the error.
+is to the nearest level, since stochastic rounding would double the error. `predict`
+lowers the error of activations, and has its own page.
 
 Pitfalls: the statistics weigh as much as 12 tokens in 4 bits, so a microbatch should
 have a hundred tokens or more. They also let every token of a message slightly affect
@@ -190,10 +191,13 @@ def whiten_and_rotate(
     variances = variances.astype(jnp.uint8)
     z = x * _select(1 / _decode_divisors(variances, x.dtype), groups)
     y = _transform(z * _make_signs(x.shape[1], x.dtype))
+    return y, Statistics(groups * _NUM_SCALES + encode_scales(y), variances, means)
 
-    scales = jnp.round(2 * jnp.log2(sum_blocks(y * y) / x.shape[1])) + _SCALE_BIAS
-    scales = jnp.clip(scales, 0, _NUM_SCALES - 1).astype(jnp.uint8)
-    return y, Statistics(groups * _NUM_SCALES + scales, variances, means)
+
+def encode_scales(y: jax.Array) -> jax.Array:
+    """Returns the code of each rotated token's scale a, as `uint8`."""
+    scales = jnp.round(2 * jnp.log2(sum_blocks(y * y) / y.shape[1])) + _SCALE_BIAS
+    return jnp.clip(scales, 0, _NUM_SCALES - 1).astype(jnp.uint8)
 
 
 def rotate_back(y: jax.Array, statistics: Statistics) -> jax.Array:

@@ -93,8 +93,21 @@ def encode(gradient: jax.Array, activations: jax.Array, bits: float) -> TokenPla
         [6, 2, 0, 0]
     """
     y, statistics = rotated.whiten_and_rotate(gradient, is_gradient=True)
+    # Unlike floats, these integers are ordered alike on all devices and engines.
+    weights = jnp.round(2 * jnp.log2(sum_blocks(activations * activations)))
+    weights = jnp.clip(weights, -_MAX_WEIGHT, _MAX_WEIGHT).astype(jnp.int32)
+    return encode_planes(y, statistics, bits, weights)
+
+
+def encode_planes(
+    y: jax.Array,
+    statistics: rotated.Statistics,
+    bits: float,
+    weights: jax.Array | int = 0,
+) -> TokenPlanes:
+    """Rounds rotated tokens. A token's weight is added to the worth of its planes."""
     num_planes = max(1, round(bits * len(y)))
-    counts = _allocate_planes(_rank_planes(statistics.scales, activations), num_planes)
+    counts = _allocate_planes(_rank_planes(statistics.scales, weights), num_planes)
     steps = jnp.asarray(_STEPS, y.dtype)[counts]
     codes = rotated.quantize(y, statistics, steps, num_levels=1 << counts[:, None])
 
@@ -106,6 +119,11 @@ def encode(gradient: jax.Array, activations: jax.Array, bits: float) -> TokenPla
 
 def decode(payload: TokenPlanes, dtype: DTypeLike) -> jax.Array:
     """Returns the gradient as it arrives, `[tokens, channels]`."""
+    return rotated.rotate_back(decode_planes(payload, dtype), payload.statistics)
+
+
+def decode_planes(payload: TokenPlanes, dtype: DTypeLike) -> jax.Array:
+    """Inverts `encode_planes`."""
     statistics = payload.statistics
     counts = payload.counts.astype(jnp.int32)
     starts = _find_starts(counts)
@@ -115,15 +133,11 @@ def decode(payload: TokenPlanes, dtype: DTypeLike) -> jax.Array:
         planes = jnp.where(shift < counts[:, None], planes, 0)
         codes |= unpack_bits(planes, 1, codes.shape[1]) << shift
     steps = jnp.asarray(_DECODED_STEPS, dtype)[counts]
-    y = rotated.dequantize(codes, statistics, steps, num_levels=1 << counts[:, None])
-    return rotated.rotate_back(y, statistics)
+    return rotated.dequantize(codes, statistics, steps, num_levels=1 << counts[:, None])
 
 
-def _rank_planes(scales: jax.Array, activations: jax.Array) -> jax.Array:
+def _rank_planes(scales: jax.Array, weights: jax.Array | int) -> jax.Array:
     """Returns `int32[tokens, 8]` below `_NUM_RANKS`, in which lower is worth more."""
-    # Unlike floats, these integers are ordered alike on all devices and engines.
-    weights = jnp.round(2 * jnp.log2(sum_blocks(activations * activations)))
-    weights = jnp.clip(weights, -_MAX_WEIGHT, _MAX_WEIGHT).astype(jnp.int32)
     # The code of a scale is L(a^2), but for a constant.
     priorities = (scales.astype(jnp.int32) + weights)[:, None] + _PLANE_GAINS[None]
     return jnp.where(scales[:, None] > 0, _NUM_RANKS // 2 - priorities, _NUM_RANKS - 1)

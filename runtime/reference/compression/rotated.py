@@ -2,8 +2,8 @@
 
 The tokens of a message are whitened in two groups, rotated, and rounded to evenly
 spaced levels. The equations are in `compiler/parallelism/stages/rotated.py`, and those
-of `gradient_bits` in `token_bits.py` beside it. Here the rotation is one full matrix,
-and nothing is packed into bytes.
+of `gradient_bits` and `predict` in `token_bits.py` and `token_prediction.py` beside it.
+Here the rotation is one full matrix, and nothing is packed into bytes.
 
 References:
     Vargaftik, Ben Basat, Portnoy, Mendelson, Ben-Itzhak and Mitzenmacher, "EDEN:
@@ -24,6 +24,8 @@ from diamond.runtime.reference.vectors import Array
 _STEPS = 1.596, 0.9957, 0.5860, 0.3352, 0.1881, 0.1041, 0.05687, 0.03076
 _ERRORS = 0.3634, 0.1188, 0.03744, 0.01154, 0.003495, 0.001040, 0.0003043, 0.00008769
 _TINY = float(np.finfo(np.float32).tiny)
+_NUM_SLICES = 16
+_EPSILON = 2.0**-60
 
 
 def round_trip(
@@ -43,8 +45,8 @@ def round_trip(
         if np.any(is_nonzero := norms > 0):
             mean_log = np.average(logs[is_nonzero], weights=weights[is_nonzero])
             is_huge = logs > np.log(5) + mean_log
-    decoded = np.empty_like(x)
-    rotation = make_rotation(x.shape[1])
+    means = np.empty_like(x)
+    divisors = np.empty_like(x)
     for group in filter(np.any, (is_huge, ~is_huge)):
         tokens, mean = x[group], np.zeros(x.shape[1])
         if not is_gradient:
@@ -54,14 +56,42 @@ def round_trip(
         variance = 2 ** np.rint(np.log2(variance + _TINY))
         if not np.all(variance <= np.finfo(np.float32).max):
             return np.full_like(x, np.nan)
-        divisor = np.sqrt(np.sqrt(variance) * np.sqrt(variance).mean())
-        y = (tokens - mean) / divisor @ rotation.T
-        bits = np.full(len(y), config.bits)
-        if is_gradient and isinstance(config.gradient_bits, int | float):
-            assert activations is not None
-            bits = _allocate_bits(config.gradient_bits, y, activations)
-        decoded[group] = mean + divisor * (_round(bits, y) @ rotation)
-    return decoded
+        means[group] = mean
+        divisors[group] = np.sqrt(np.sqrt(variance) * np.sqrt(variance).mean())
+    rotation = make_rotation(x.shape[1])
+    y = (x - means) / divisors @ rotation.T
+    assert isinstance(config.bits, int)
+    if is_gradient and isinstance(config.gradient_bits, int | float):
+        assert activations is not None
+        squares = np.sum(activations.astype(np.float64) ** 2, axis=1)
+        rounded = _round(_allocate_bits(config.gradient_bits, y, squares), y)
+    elif config.predict and not is_gradient:
+        rounded = _round_with_prediction(config.bits, y)
+    else:
+        rounded = _round(np.full(len(y), config.bits), y)
+    return np.asarray(means + divisors * (rounded @ rotation))
+
+
+def _round_with_prediction(mean_bits: int, y: Array) -> Array:
+    """Rounds what two tokens of earlier slices leave unexplained of each token."""
+    padded = np.pad(y, ((0, -len(y) % _NUM_SLICES), (0, 0)))
+    decoded = np.zeros_like(padded)
+    for start in range(_NUM_SLICES):
+        tokens = padded[start::_NUM_SLICES]
+        predictions = np.zeros_like(tokens)
+        squares = np.sum(decoded**2, axis=1) + _EPSILON
+        for token, prediction in zip(tokens, predictions, strict=True):
+            for _ in range(2):
+                residual = token - prediction
+                products = decoded @ residual
+                fits = products**2 / squares / (residual @ residual + _EPSILON)
+                best = np.argmax(np.rint(4096 * fits))
+                code = np.clip(np.rint(64 * products[best] / squares[best]), -127, 127)
+                prediction += code / 64 * decoded[best]
+        residuals = tokens - predictions
+        bits = _allocate_bits(mean_bits, residuals, squares=np.ones(len(tokens)))
+        decoded[start::_NUM_SLICES] = predictions + _round(bits, residuals)
+    return decoded[: len(y)]
 
 
 def _find_scales(y: Array) -> Array:
@@ -71,13 +101,12 @@ def _find_scales(y: Array) -> Array:
     return np.where(quarters < -71, 0, 2 ** (np.minimum(quarters, 55) / 4))
 
 
-def _allocate_bits(mean_bits: float, y: Array, activations: Array) -> Array:
-    """Returns the bits of each rotated token of a gradient."""
+def _allocate_bits(mean_bits: float, y: Array, squares: Array) -> Array:
+    """Returns the bits of each rotated token, whose error counts `squares` times."""
 
     def round_log(values: Array) -> Array:
         return np.asarray(np.rint(2 * np.log2(values)))
 
-    squares = np.sum(activations.astype(np.float64) ** 2, axis=1)
     weights = round_log(_find_scales(y) ** 2) + np.clip(round_log(squares), -250, 250)
     priorities = np.add.outer(weights, round_log(-np.diff([1, *_ERRORS])))
     order = np.argsort(-priorities.ravel(), kind="stable")

@@ -289,8 +289,9 @@ def test_three_devices_of_a_stage_code_as_in_the_reference(strategy, monkeypatch
 
 
 @slow
-def test_the_certified_bytes_are_those_of_the_messages():
-    term = Pipeline(microbatches=4, compression=Rotated(bits=4))
+@pytest.mark.parametrize(("predict", "token_bytes"), [(False, 4 + 1), (True, 4 + 7)])
+def test_the_certified_bytes_are_those_of_the_messages(predict, token_bytes):
+    term = Pipeline(microbatches=4, compression=Rotated(bits=4, predict=predict))
     program = piped_program(piped(term, 2, model=SMALL, precision="fp32"))
     program.certify()
     axis = program.plan.axis("stage")
@@ -300,7 +301,7 @@ def test_the_certified_bytes_are_those_of_the_messages():
         if message.kind == "collective-permute"
     }
     # A microbatch has 32 tokens of 8 channels.
-    assert sent == {("u8", 32 * 5 + 6 * 8): 4, ("u8", 32 * 5 + 8): 5}
+    assert sent == {("u8", 32 * token_bytes + 6 * 8): 4, ("u8", 32 * 5 + 8): 5}
 
 
 def test_each_cut_is_planned_and_certified_with_its_own_bytes():

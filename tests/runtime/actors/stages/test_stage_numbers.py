@@ -171,12 +171,16 @@ def test_all_engines_code_the_same_gradient_for_odd_counts(name, codec, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remat", ["none", "block"])
-def test_all_engines_agree_on_bits_by_cut_and_token_with_padded_rows(remat, tmp_path):
+@pytest.mark.parametrize("predict", ["false", "true"])
+def test_all_engines_agree_on_bits_by_cut_and_token_with_padded_rows(
+    predict, remat, tmp_path
+):
+    codec = f"rotated(bits = [4, 3], gradient_bits = [1.3, 3], predict = {predict})"
     text = write_scheme(
         tmp_path,
         layers=3,
         mesh="stage = 3",
-        pipeline="compression = rotated(bits = [4, 3], gradient_bits = [1.3, 3])",
+        pipeline=f"compression = {codec}",
         train=f"accumulate = 3; remat = {remat}; {IGNORE}",
         microbatches=3,
         batch=9,
