@@ -64,10 +64,9 @@ def join_until_ready() -> None:
         step = max(store.checkpoints.all_steps(), default=0)
         state = jax.block_until_ready(store.restore(step))
         ready = time.process_time()
+        print(f"{'restart' if step else 'start'}: {ready:.1f} s", flush=True)
         store.save(state._replace(step=np.asarray(step + 1, np.int32)), "history")
-        saving = time.process_time() - ready
-        phase = "restart" if step else "start"
-        print(f"{phase}: {ready:.1f} s, next checkpoint: {saving:.1f} s", flush=True)
+        print(f"next checkpoint: {time.process_time() - ready:.1f} s", flush=True)
         os._exit(0)
 
     StageSite.attend = measure

@@ -121,8 +121,25 @@ def _flag_on_device(array: jax.Array) -> jax.Array:
 def _flag_on_host(values: Any) -> np.int32:
     """Like `_flag_on_device`, in NumPy."""
     array = np.asarray(values)
-    if not jnp.issubdtype(array.dtype, jnp.inexact) or np.isfinite(array).all():
+    if not jnp.issubdtype(array.dtype, jnp.inexact) or _is_finite(array):
         return np.int32(0)
     nan_flag = _HAS_NAN if np.isnan(array).any() else 0
     inf_flag = _HAS_INF if np.isinf(array).any() else 0
     return np.int32(nan_flag | inf_flag)
+
+
+def _is_finite(array: NDArray[Any]) -> bool:
+    """Returns whether all values are finite.
+
+    Example:
+        >>> values = 3e38, -3e38, np.inf, -np.inf, np.nan, -np.nan
+        >>> [_is_finite(np.array([-1, x, 1], jnp.bfloat16)) for x in values]
+        [True, True, False, False, False, False]
+    """
+    if array.dtype != jnp.bfloat16:
+        return bool(np.isfinite(array).all())
+    # NumPy tests bf16 value by value, which takes seconds for an embedding. As
+    # integers, the infinity and the NaNs of each sign come after its finite values.
+    positive = array.view(np.int16).max(initial=0)
+    negative = array.view(np.uint16).max(initial=0)
+    return bool(positive < 0x7F80 and negative < 0xFF80)

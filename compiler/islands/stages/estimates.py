@@ -154,6 +154,7 @@ class StageEstimator:
         batch_shapes: The shapes of a global batch, across all replicas.
         device: The accelerator whose kernels are traced, or None for a CPU.
         counts_coding: Whether the temporaries include those of the exchanges.
+        counts_memory: Whether to estimate any temporaries. The time needs none.
         devices: If given, the memory is compiled for these. They need not exist, and
             must suffice for one stage of every replica.
     """
@@ -165,6 +166,7 @@ class StageEstimator:
         device: AbstractDevice | None = None,
         *,
         counts_coding: bool = True,
+        counts_memory: bool = True,
         devices: Sequence[jax.Device] = (),
     ) -> None:
         if not devices:
@@ -173,7 +175,8 @@ class StageEstimator:
             task = task._replace(init=jax.jit(lambda key: make_zeros(shapes)))
         self._task, self._batch_shapes = task, batch_shapes
         self._device, self._devices = device, devices
-        self._counts_coding = counts_coding
+        self._counts_coding = counts_coding and counts_memory
+        self._counts_memory = counts_memory
         self._plans: dict[Hashable, StagePlan] = {}
         self._estimates: dict[Hashable, StageEstimate] = {}
         self._passes: dict[bool, StagePasses] = {}
@@ -206,7 +209,11 @@ class StageEstimator:
         kind = traced.pipeline.compression, place, frozenset(tensors.items())
         if kind not in self._estimates:
             tracer = self._make_tracer(traced, part, own, plan)
-            estimate = tracer.estimate(self._device is None, self._counts_coding)
+            estimate = tracer.estimate(
+                is_on_cpu=self._device is None,
+                counts_coding=self._counts_coding,
+                counts_memory=self._counts_memory,
+            )
             estimate = tracer.compile(estimate) if self._devices else estimate
             shared = count_shared_bytes(hosted, plan, tracer.passes, parts, stage)
             self._estimates[kind] = estimate._replace(shared=shared)
@@ -327,7 +334,9 @@ class _StageTracer:
         # The step with the most exchanges is taken to need the most memory.
         self._busiest = max(list_step_variants(context.plan), key=len)
 
-    def estimate(self, is_on_cpu: bool, counts_coding: bool) -> StageEstimate:
+    def estimate(
+        self, *, is_on_cpu: bool, counts_coding: bool, counts_memory: bool
+    ) -> StageEstimate:
         """Returns the stage's estimate, without its messages and `shared` bytes."""
         plan, programs, temporaries = self._context.plan, {}, {}
         calls = self._passes | {"update": self._join_update(frozenset())}
@@ -341,11 +350,13 @@ class _StageTracer:
             if name == "update" and counts_coding and self._busiest:
                 jaxpr = _trace(self._join_update(self._busiest))
             kept = self._held_bytes if name in self._passes else 0
-            temporaries[name] = estimate_peak_bytes(jaxpr, []) + kept
+            peak = estimate_peak_bytes(jaxpr, []) if counts_memory else 0
+            temporaries[name] = peak + kept
         for name, call in self._list_deferred().items() if counts_coding else ():
             kept = self._product_bytes if name == "mean" else 0
             temporaries[name] = estimate_peak_bytes(_trace(call), []) + kept
-        temporaries["evaluate"] = estimate_peak_bytes(_trace(self._evaluation), [])
+        if counts_memory:
+            temporaries["evaluate"] = estimate_peak_bytes(_trace(self._evaluation), [])
         summed = self._context.frozen.drop_gradients(to_shapes(self.passes.summed))
         sums = count_bytes(summed)
         _, rows, inputs = self._evaluation.arguments

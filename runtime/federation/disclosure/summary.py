@@ -8,7 +8,7 @@ import math
 import textwrap
 from collections.abc import Collection
 
-from diamond.compiler.islands.stages.estimates import estimate_stages
+from diamond.compiler.islands.stages.estimates import StageEstimator
 from diamond.compiler.islands.stages.timing import estimate_pipeline_time
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_seconds
@@ -91,9 +91,11 @@ def _estimate_run(spec: PipelineSpec) -> WholeRun | None:
     if (machine := find_machine(hosted.scheme)) is None:
         return None
     device = describe_device(hosted.scheme.accelerator)
-    stages = estimate_stages(
-        hosted, session.task, session.step_shapes, spec.job.parts, device
+    # The user is waiting, and `check_room` has seen to this site's memory.
+    estimator = StageEstimator(
+        session.task, session.step_shapes, device, counts_memory=False
     )
+    stages = estimator.estimate(hosted, spec.job.parts)
     report = StageReport(
         hosted=hosted,
         stages=stages,
