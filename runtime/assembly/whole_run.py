@@ -35,6 +35,8 @@ ByLink = Any
 _ALONE = Axis("host", 1)  # This stands in if a scheme has no mesh.
 # A disk is assumed to write so many bytes a second, as a modest SSD does.
 DISK_RATE = 500e6
+# A state is assumed to get from its device to the thread that writes it at this rate.
+_SNAPSHOT_RATE = 2e9
 # A forward pass is taken to need this share of what a step computes for an example.
 _FORWARD_SHARE = 1 / 3
 # A coordinator takes about this much memory before it holds any array.
@@ -157,10 +159,10 @@ def _plan_saves(
 ) -> tuple[int, float]:
     """Returns the steps between the stages' checkpoints, and the seconds of each."""
     held = (_count_held_bytes(stage.plan) for stage in stages)
-    pause = max(state for _, _, state, _ in held) / DISK_RATE
-    seconds = max(shares.SAVE_SECONDS, shares.TRAINING_PER_SAVE * pause)
+    write = max(state for _, _, state, _ in held) / DISK_RATE
+    seconds = max(shares.SAVE_SECONDS, shares.TRAINING_PER_SAVE * write)
     timed = math.ceil(seconds / step_seconds)
-    return min(timed, scheme.train.checkpoint or timed), pause
+    return min(timed, scheme.train.checkpoint or timed), write
 
 
 def _count_held_bytes(plan: Plan) -> tuple[float, float, float, float]:
@@ -324,17 +326,35 @@ class _Bill:
         Returns the `copies` of `WholeRun`.
         """
         step, steps = max(self._run.step.seconds, busy.max()), self._plan.steps
-        every, pause = _plan_saves(self._hosted.scheme, self._stages, step)
-        self._parts["checkpoints"] = math.ceil(steps / every) * pause
+        every, write = _plan_saves(self._hosted.scheme, self._stages, step)
+        self._parts["checkpoints"] = self._time_pauses(math.ceil(steps / every), write)
         # From the first checkpoint on, one copy at a time fills the links' pauses.
         copy = _relay(FRAME_RATIO * self._state * (self._sites < len(self._plans)), 0)
         free = np.maximum(1 - busy / step, shares.COPY_SHARE)
         seconds = (self._time(copy) / free).max()
         period = max(seconds, every * step)
         count = max(steps - every, 0) * step / period
-        self._parts["copies"] = shares.COPY_SHARE * count * seconds * (1 - free.min())
+        # A copy takes from the steps what the pauses lack of its share. Its pieces may
+        # also be just ahead of each microbatch's activations and gradients.
+        lacking = max(shares.COPY_SHARE - (1 - busy.max() / step), 0)
+        delays = 2 * self._plans[0].accumulate * shares.COPY_DELAY_SECONDS / step
+        slowdown = min(lacking + delays, shares.COPY_SHARE) * (1 - free.min())
+        self._parts["copies"] = slowdown * count * seconds
         self._carried += count * copy
         return count * copy[1, -1], period
+
+    def _time_pauses(self, count: int, write: float) -> float:
+        """Returns the wait for `count` checkpoints that each take `write` seconds."""
+        # A write goes on beside all forward passes of a step but the last.
+        num_microbatches = self._plans[0].accumulate
+        # The step's computing includes filling and draining the pipeline.
+        turn = self._run.step.compute / (num_microbatches + len(self._plans) - 1)
+        hidden = _FORWARD_SHARE * turn * (num_microbatches - 1)
+        pause = max(self._state.max() / _SNAPSHOT_RATE, write - hidden)
+        # An evaluation waits for its checkpoint, and the first has the frozen weights.
+        num_awaited = min(count, self._num_evaluations)
+        first = self._frozen.max() / DISK_RATE
+        return float(first + num_awaited * write + (count - num_awaited) * pause)
 
     def _exchange(self) -> tuple[ByLink, float]:
         """Adds the replicas' bytes. Returns a step's seconds, and a round's uploads."""

@@ -126,6 +126,14 @@ def test_interrupted_stages_return_to_their_last_timed_save(step, checkpoint, at
     assert "destroy no disk" in result.describe()
 
 
+def test_a_write_holds_up_only_steps_that_are_too_short_to_hide_it():
+    state = 12 * max(x.plan.num_parameters for x in trace().stages)
+    short, long = (answer_at_pace(x, checkpoint=1).runs[0].parts for x in (1e-9, 100))
+    assert short["checkpoints"] == approx(100 * state / 500e6, rel=1e-3)
+    # Four checkpoints come before an evaluation.
+    assert long["checkpoints"] == approx(4 * state / 500e6 + 96 * state / 2e9, rel=1e-3)
+
+
 def test_the_traffic_of_copies_is_stated_with_the_option_that_limits_it():
     # Each step but the last is copied, with the two moments of AdamW.
     size = 99 * FRAME_RATIO * 12 * sum(x.plan.num_parameters for x in trace().stages)

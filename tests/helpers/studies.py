@@ -134,6 +134,13 @@ class Consortium:
             method = getattr(ModelStore, name)
             monkeypatch.setattr(ModelStore, name, _locked(method, lock))
         monkeypatch.setattr(ModelWriter, "save", _locked(ModelWriter.save, lock))
+        # A write must therefore not go on in the background, beyond that lock.
+        save = site_store.SiteStore.save
+        monkeypatch.setattr(
+            site_store.SiteStore,
+            "save",
+            lambda *arguments, **options: save(*arguments, **options | {"waits": True}),
+        )
         for name in ("save", "restore", "adopt", "load"):
             method = getattr(site_store.SiteStore, name)
             monkeypatch.setattr(site_store.SiteStore, name, _locked(method, lock))

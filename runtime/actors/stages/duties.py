@@ -32,6 +32,9 @@ class StageDuties(Duties):
         """Returns the replica's shard of the first batch that an instruction names."""
         return self.job.read_shard(instruction.shard_ids[0])
 
+    def finish_save(self) -> None:
+        """Waits for any checkpoint that is being written, and raises its error."""
+
     def read_ahead(self) -> None:
         """Prepares later batches, once a step has sent all its activations."""
 

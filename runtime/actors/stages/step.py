@@ -14,6 +14,7 @@ Beside activations and their gradients, a step sends two things:
 """
 
 import contextlib
+import sys
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -244,6 +245,9 @@ class StageStepper:
         if self._exchange is not None:
             self._exchange.cancel()
         self._exchange = None
+        # A write must not outlast this start, unless the user wants to exit at once.
+        if not isinstance(sys.exception(), KeyboardInterrupt):
+            self.duties.finish_save()
 
     def _run_passes(self, batches: Any) -> Sums:
         """Takes all microbatches forward and backward through this stage."""
@@ -272,6 +276,10 @@ class StageStepper:
             # If both are possible, they alternate. That loads the link evenly, and
             # keeps as many microbatches under way as the round trip has called for.
             if can_begin and not (can_answer and was_forward):
+                if num_begun == self._num_microbatches - 1:
+                    # No stage can end the step before all have passed this point. None
+                    # thus deletes an old checkpoint while another lacks the new one.
+                    self.duties.finish_save()
                 inputs = list(forward.arrays) if forward else []
                 forward = None
                 kept = []

@@ -4,6 +4,9 @@ A step's message cannot overtake what the network has queued already. So the byt
 without an ack, the *window*, grow only while acks come back nearly as fast as
 the fastest did, and shrink as soon as a queue forms.
 
+A copy must end even on a full link, so it is owed a share of the steps' bytes. What it
+sends in the link's pauses counts toward that share, and only the rest delays the steps.
+
 Acks are also late if a machine is short of processor time, and small pieces would
 make that worse. So a piece is never smaller than what the link has lately carried
 within the permitted delay.
@@ -16,13 +19,12 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-from diamond.runtime.assembly.shares import COPY_SHARE
+from diamond.runtime.assembly.shares import COPY_DELAY_SECONDS, COPY_SHARE
 from diamond.runtime.federation.copies.protocol import MAX_PIECE_BYTES, PIECES_IN_FLIGHT
 
 MIN_PIECE_BYTES = 2**12
-# A copy may delay a step's message by this long. A transfer for which somebody
-# waits keeps a longer queue, so that the link is never idle.
-COPY_DELAY_SECONDS = 0.02
+# A transfer for which somebody waits keeps a longer queue than a copy, so that the link
+# is never idle.
 URGENT_DELAY_SECONDS = 0.5
 MAX_REST_SECONDS = 5.0  # An ack may also be late because the link was down.
 
@@ -51,6 +53,9 @@ class SendWindow:
         self._least = self._window = MIN_PIECE_BYTES * (16.0 if is_urgent else 1.0)
         self._least_piece = MIN_PIECE_BYTES
         self._fastest = math.inf
+        self._is_urgent = is_urgent
+        self._acked_bytes = 0
+        self._first_step_bytes: int | None = None
         self._may_rest = not is_urgent
         self.rests_until = -math.inf
         self._in_flight = deque[_SentPiece]()
@@ -66,6 +71,8 @@ class SendWindow:
 
     def note_sent(self, size: int, now: float, step_bytes: int) -> None:
         """Notes that a piece has left."""
+        if self._first_step_bytes is None:
+            self._first_step_bytes = step_bytes
         self._in_flight.append(_SentPiece(size, now, step_bytes))
 
     def note_ack(self, now: float, step_bytes: int) -> None:
@@ -89,5 +96,8 @@ class SendWindow:
         if self._may_rest and has_queued and 0 < share < MIN_PIECE_BYTES:
             self.rests_until = now + min(lateness / COPY_SHARE, MAX_REST_SECONDS)
         window = self._window * (0.8 if has_queued else 1.15)
-        least = max(self._least, share)
+        owed = self._share * (step_bytes - (self._first_step_bytes or 0))
+        surplus = 0 if self._is_urgent else max(self._acked_bytes - owed, 0)
+        self._acked_bytes += size
+        least = max(self._least, share - surplus)
         self._window = min(max(window, least), PIECES_IN_FLIGHT * MAX_PIECE_BYTES)

@@ -249,14 +249,27 @@ class SiteStore:
         return state
 
     def save(
-        self, state: State, history: str | None, *, is_common: bool = False
+        self,
+        state: State,
+        history: str | None,
+        *,
+        is_common: bool = False,
+        waits: bool = True,
     ) -> None:
-        """Saves a state, whose model is that of all sites if `is_common`."""
+        """Saves a state, whose model is that of all sites if `is_common`.
+
+        Unless this `waits`, the write goes on in the background, and `wait` must have
+        returned before the store is used again.
+        """
         step = int(state.step)
         every = self._scheme.train.archive
         self.checkpoints.discard_after(step)
         is_due = is_archive_due(self.checkpoints.all_steps(), step, every)
-        self._write(state, history, is_common, is_due)
+        self._write(state, history, is_common, is_due, waits=waits)
+
+    def wait(self) -> None:
+        """Blocks until the latest checkpoint is durable, or raises why it is not."""
+        self._store.wait()
 
     def adopt(
         self,
@@ -283,6 +296,7 @@ class SiteStore:
         is_due: bool = False,
         *,
         is_from_other_replica: bool = False,
+        waits: bool = True,
     ) -> None:
         """Writes a checkpoint, which is kept for good if an archive `is_due`."""
         # A step that is kept for good remains so when it is written again.
@@ -290,6 +304,9 @@ class SiteStore:
         meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
         if is_from_other_replica:
             meta[FROM_OTHER_REPLICA] = True
+        # The backup of a step that is written again lasts only as long as this call.
+        waits = waits or step in self.checkpoints.all_steps()
         with copies.keep_backup(self.checkpoints.path(step)):
             self._store.save(state, **meta)
-            self._store.wait()
+            if waits:
+                self.wait()

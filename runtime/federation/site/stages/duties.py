@@ -6,10 +6,13 @@ travel in the same way before the first evaluation, and the sites keep them.
 
 With R replicas, a batch has R shards, and shard r of batch t has the id R t + r. Site 0
 is the reader of all replicas, unless each has data of its own at its first site.
+
+A checkpoint is written while the next step's microbatches run, up to the last of them.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from functools import partial
 
 from diamond.compiler.step.state import State
@@ -34,6 +37,7 @@ from diamond.runtime.federation.stages.message_schedule import (
 )
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.site_store import SiteStore
+from diamond.runtime.system.background import run_in_background
 
 # In one step, a reader sends two batches ahead, or as many as have this size. A whole
 # round's would hold up its next activations. With two, only a replica that is more than
@@ -82,6 +86,7 @@ class SiteStageDuties(StageDuties):
         # These are the replicas to which the reader sends.
         self._fed = [replica] if spec.has_own_data else range(spec.num_replicas)
         self._step = self._saved_step = 0
+        self._saving: Future[None] | None = None
         self._forecast = BatchForecast(spec.num_replicas)
         self._unsent: list[int] = []  # the ids of the shards that a reader must send
         self._ahead = deque[Batch]()  # its own shards of the batches that it has sent
@@ -122,14 +127,30 @@ class SiteStageDuties(StageDuties):
             store.checkpoints.best_step = instruction.best_step
             if not self._saved_step:  # It has any frozen weights, and may take minutes.
                 self._progress.note("saving the first checkpoint ...")
-            store.save(state, self._get_history())
+            # Metrics and the run's end must follow the report of the checkpoint.
+            waits = instruction.evaluates or instruction.ends_run
+            store.save(state, self._get_history(), waits=waits)
+            if not waits:
+                report = partial(self._report_when_written, instruction.step)
+                self._saving = run_in_background(report)
             self._saved_step = instruction.step
-        if instruction.saves:
+        if instruction.saves and not self._saving:
             yield Saved(instruction.step)
         if instruction.evaluates:
             if count_held_out(self._data):
                 self._progress.note("evaluating ...")
             yield from evaluate_stage(self, state)
+
+    def _report_when_written(self, step: int) -> None:
+        """Runs in a thread, so the coordinator hears of the step as soon as it can."""
+        self._store.wait()
+        self.mailbox.inbox.link.send(Saved(step))
+
+    def finish_save(self) -> None:
+        """Waits until any checkpoint is written and reported, or raises why not."""
+        if saving := self._saving:
+            self._saving = None
+            saving.result()
 
     def read_batch(self, instruction: Instruction) -> Batch:
         """Returns a step's batch, which the reader has normally sent already."""

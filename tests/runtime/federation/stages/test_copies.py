@@ -94,6 +94,36 @@ def test_a_busy_coordinator_on_a_fast_link_gets_few_large_pieces():
     assert sizes[-1] / 1e6 < 2 * send_window.COPY_DELAY_SECONDS
 
 
+@pytest.mark.parametrize(
+    ("pause", "max_slowdown"), [(0, 0.021), (1, 0.018), (10, 0.005)]
+)
+def test_a_copy_takes_from_the_steps_only_what_their_pauses_lack(pause, max_slowdown):
+    """This is the upload of a middle stage of 70B, at 20 Mbit/s."""
+    rate = 2.5e6
+    message_bytes = 9e6
+    window = send_window.SendWindow(is_urgent=False)
+    acks = deque()
+    now = free_at = copied = 0
+    for index in range(10 * 32):
+        # Within a step, the next message is ready before the link is free.
+        due = free_at + (pause if index % 32 == 0 else -2)
+        step_bytes = (1000 + index) * message_bytes
+        while True:
+            while size := window.piece_bytes:
+                window.note_sent(size, now, step_bytes)
+                free_at = max(free_at, now) + size / rate
+                acks.append(free_at + 0.06)
+                copied += size
+            if acks[0] > due:
+                break
+            window.note_ack(now := acks.popleft(), step_bytes)
+        now = due
+        free_at = max(free_at, now) + message_bytes / rate
+    alone = 10 * (pause + 32 * message_bytes / rate)
+    assert free_at / alone - 1 < max_slowdown
+    assert copied / rate / alone > max(0.019, 0.6 * 10 * pause / alone)
+
+
 def test_a_copy_gets_its_share_of_a_full_link():
     window = send_window.SendWindow(is_urgent=False)
     window.note_sent(window.piece_bytes, 0.0, 0)

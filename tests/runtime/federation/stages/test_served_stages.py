@@ -13,6 +13,7 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.stages import step
+from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import InvalidSchemeError, SetupError
@@ -22,6 +23,7 @@ from diamond.runtime.federation.copies import sender
 from diamond.runtime.federation.copies.transfers import Upload
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.stages import stage as stage_site
+from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.reports.run import report_run
@@ -200,6 +202,39 @@ def test_a_batch_is_skipped_and_the_best_step_is_handed_in(tmp_path, monkeypatch
         (3, [3]),
     ]
     assert read_run(study.run_dir).step == result.best_step < 3
+
+
+@pytest.mark.slow
+def test_a_stage_trains_while_its_checkpoint_is_written(tmp_path, monkeypatch):
+    def save_slowly(store, state, history, *, waits):
+        save(store, state, history)
+        if not waits and "site0" in store.checkpoints.directory.parts:
+            writing.append(store)
+
+    def wait_for_a_pass(store):
+        if store in writing:
+            assert has_sent.wait(PATIENCE)
+        wait(store)
+
+    def send_and_tell(mailbox, to, topic, *arguments):
+        send(mailbox, to, topic, *arguments)
+        if writing and topic == step.ACTIVATIONS:
+            has_sent.set()
+
+    study = open_study(tmp_path, monkeypatch, train="checkpoint = 2")
+    writing = []
+    has_sent = threading.Event()
+    save = SiteStore.save
+    wait = SiteStore.wait
+    send = Mailbox.send
+    monkeypatch.setattr(SiteStore, "save", save_slowly)
+    monkeypatch.setattr(SiteStore, "wait", wait_for_a_pass)
+    monkeypatch.setattr(Mailbox, "send", send_and_tell)
+    study.train()
+    run = read_served_run(study)
+    assert has_sent.is_set()
+    assert [event["step"] for event in run.select("saved")] == [2, 4, 6]
+    run.assert_equal_to_mesh()
 
 
 def open_replicas(folder, monkeypatch, **settings):
