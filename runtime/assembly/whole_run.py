@@ -37,6 +37,8 @@ _ALONE = Axis("host", 1)  # This stands in if a scheme has no mesh.
 DISK_RATE = 500e6
 # A state is assumed to get from its device to the thread that writes it at this rate.
 _SNAPSHOT_RATE = 2e9
+# A copy keeps the link's queue short, and so fills only this share of its pauses.
+_PAUSE_SHARE = 0.7
 # A forward pass is taken to need this share of what a step computes for an example.
 _FORWARD_SHARE = 1 / 3
 # A coordinator takes about this much memory before it holds any array.
@@ -330,15 +332,16 @@ class _Bill:
         self._parts["checkpoints"] = self._time_pauses(math.ceil(steps / every), write)
         # From the first checkpoint on, one copy at a time fills the links' pauses.
         copy = _relay(FRAME_RATIO * self._state * (self._sites < len(self._plans)), 0)
-        free = np.maximum(1 - busy / step, shares.COPY_SHARE)
+        free = np.maximum(_PAUSE_SHARE * (1 - busy / step), shares.COPY_SHARE)
         seconds = (self._time(copy) / free).max()
         period = max(seconds, every * step)
         count = max(steps - every, 0) * step / period
         # A copy takes from the steps what the pauses lack of its share. Its pieces may
         # also be just ahead of each microbatch's activations and gradients.
-        lacking = max(shares.COPY_SHARE - (1 - busy.max() / step), 0)
+        load = busy.max() / step
+        lacking = max(shares.COPY_SHARE - _PAUSE_SHARE * (1 - load), 0)
         delays = 2 * self._plans[0].accumulate * shares.COPY_DELAY_SECONDS / step
-        slowdown = min(lacking + delays, shares.COPY_SHARE) * (1 - free.min())
+        slowdown = min(lacking + delays, shares.COPY_SHARE) * load
         self._parts["copies"] = slowdown * count * seconds
         self._carried += count * copy
         return count * copy[1, -1], period
