@@ -16,7 +16,10 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
+import jax
+
 from diamond.compiler.cost.machine import look_up_machine
+from diamond.compiler.parallelism.layers.token_blocks import choose_block_size, is_long
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary.hardware import GPU_SHARE
@@ -111,6 +114,17 @@ def weigh_work(num_stages: int, head: float, blocks: Sequence[float] = (1,)) -> 
     return load
 
 
+def _count_logit_bytes(head_flops: float, inputs: Any) -> float:
+    """Returns the memory of an example's logits, if the blocks' inputs are tokens."""
+    stream = max(jax.tree.leaves(inputs), key=lambda x: x.size, default=None)
+    if stream is None or stream.ndim != 3:
+        return 0
+    _, num_tokens, width = stream.shape
+    num_held = choose_block_size(num_tokens) if is_long(num_tokens) else num_tokens
+    num_classes = head_flops / (2 * num_tokens * width)
+    return float(8 * num_held * num_classes)  # A logit has a gradient, both in fp32.
+
+
 def weigh_devices(
     hosted: HostedPipeline,
     plan: Plan,
@@ -142,13 +156,15 @@ def weigh_devices(
     rows = plan.batch / plan.num_batch_shards / plan.accumulate
     rows /= hosted.pipeline.microbatches
     stream = rows * count_bytes(inputs)
+    logits = rows * _count_logit_bytes(flops[-1], inputs)
     # A backward pass costs one forward pass, and another for the trained weights.
     passes = 2 + trained / sum(t.elements for t in stored)
 
     def load(stage: int, count: int, start: int = 0) -> tuple[float, float]:
         block, forward = (fmean(x[start : start + count]) for x in (blocks, flops[:-1]))
         is_last = stage == hosted.axis.size - 1
-        size = count * (block + _SAVED.get(remat, 1) * stream) + _WORKING * stream
+        size = count * (block + _SAVED.get(remat, 1) * stream)
+        size += max(_WORKING * stream, logits * is_last)
         size += embedding * (stage == 0) + head * is_last
         # Only the last stage can do without computing its blocks a second time.
         num_passes = count * (passes + (not is_last or remat not in _SAVED))

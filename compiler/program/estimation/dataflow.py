@@ -34,6 +34,7 @@ class ArrayNode:
         num_bytes: Size of the array, or 0 for an argument or constant.
         defined_at: Index of the producing operation, or -1 for an argument or constant.
         readers: Indices of the consuming operations.
+        is_behind_barrier: Whether it passes a barrier, across which no GPU fuses.
         is_result: Whether the jaxpr returns the array.
         ancestors: Bitset of the producer and its transitive dependencies.
         stored_ancestors: Bitset of the ancestors reached through a materialized array.
@@ -45,6 +46,7 @@ class ArrayNode:
     num_bytes: int = 0
     defined_at: int = -1
     readers: list[int] = field(default_factory=list)
+    is_behind_barrier: bool = False
     is_result: bool = False
     ancestors: int = 0
     stored_ancestors: int = 0
@@ -122,6 +124,9 @@ def _flatten_jaxpr(
     for eqn in jaxpr.eqns:
         name, params = eqn.primitive.name, eqn.params
         inputs = [_get_node(atom, env) for atom in eqn.invars]
+        if name == "optimization_barrier" or _is_recomputation(params):
+            for array in inputs:
+                array.is_behind_barrier = True
         bodies = [params[key] for key in _BODY_PARAMS if key in params]
         # The body of a Pallas kernel works on tiles, in the device's on-chip memory.
         if bodies and name not in ("scan", "while", "cond", "pallas_call"):
@@ -144,6 +149,11 @@ def _flatten_jaxpr(
             operands = [env[atom] if is_var(atom) else None for atom in eqn.invars]
             shapes = tuple(atom.aval for atom in eqn.invars)
             yield OpNode(name, params, operands, outputs, shapes)
+
+
+def _is_recomputation(params: dict[str, Any]) -> bool:
+    """Whether an operation is a `checkpoint` that JAX lowers behind a barrier."""
+    return bool(params.get("differentiated") and params.get("prevent_cse"))
 
 
 def _is_alias(name: str, inputs: list[ArrayNode]) -> bool:

@@ -5,7 +5,7 @@ operations in jaxpr order and approximates XLA's buffer assignment:
 
 * An array is live from its definition to its last read.
 * An elementwise result is fused, and takes no memory, if all its readers are
-  elementwise. See `_can_fuse` for the exceptions.
+  elementwise. See `_can_fuse` for the exceptions, and `gpu_fusion.py` for a GPU.
 * An elementwise result may overwrite an operand that is not read again.
 * An output overwrites its donated input, which is copied first if it is still needed.
 * A loop updates its carry in place. A loop body, or the largest branch of a `cond`,
@@ -32,6 +32,11 @@ from diamond.compiler.program.estimation.dataflow import (
     SizeFn,
     build_graph,
 )
+from diamond.compiler.program.estimation.gpu_fusion import (
+    find_early_sums,
+    is_traced_for_gpu,
+    mark_fused_on_gpu,
+)
 from diamond.compiler.step.model_variables import is_float
 
 
@@ -52,6 +57,11 @@ _EXPENSIVE = _parse_names("""
     expm1 nextafter erf_inv cbrt look_up
 """)
 FUSIBLE = _CHEAP | _EXPENSIVE
+_FUSIBLE_ON_GPU = FUSIBLE | {"concatenate", "reduce_precision"}
+# XLA packs a GPU's temporaries into one allocation, in which some gaps remain. Beyond a
+# small peak, they are those of one or two large arrays.
+_GAPS_SHARE = 0.25
+_MAX_GAPS_BYTES = 384 * 2**20
 _WITH_BODY = {"cond", "scan", "while", "conv_general_dilated"}
 
 
@@ -87,10 +97,29 @@ def estimate_peak_bytes(
         >>> estimate_peak_bytes(traced.jaxpr, [])
         256
     """
+    is_on_gpu = is_traced_for_gpu(jaxpr)
+    peak_bytes = _find_peak(jaxpr, aliases, count_bytes, is_on_cpu, is_on_gpu)
+    if is_on_gpu and count_bytes is count_device_bytes:
+        return peak_bytes + min(int(_GAPS_SHARE * peak_bytes), _MAX_GAPS_BYTES)
+    return peak_bytes
+
+
+def _find_peak(
+    jaxpr: core.Jaxpr,
+    aliases: Sequence[tuple[Any, Any]],
+    count_bytes: SizeFn,
+    is_on_cpu: bool,
+    is_on_gpu: bool,
+) -> int:
+    """Returns the most bytes that are live at once, without gaps between arrays."""
     ops, env, direct_results = build_graph(jaxpr, cache(count_bytes))
     _mark_ancestors(ops)
-    _mark_fused(ops, direct_results)
-    _mark_run_times(ops)
+    if is_on_gpu:
+        mark_fused_on_gpu(ops, _FUSIBLE_ON_GPU)
+    else:
+        _mark_fused(ops, direct_results)
+    _mark_constant_stacks(ops)
+    _mark_run_times(ops, find_early_sums(ops) if is_on_gpu else {})
 
     # Defensive copies of donated inputs are live from the start.
     bytes_freed_at: defaultdict[int, int] = defaultdict(int)
@@ -108,7 +137,7 @@ def estimate_peak_bytes(
         body_bytes = 0
         if op.name in _WITH_BODY:
             if (key := (id(op.params), op.shapes)) not in bodies:
-                bodies[key] = _analyze_body(op, count_bytes, is_on_cpu)
+                bodies[key] = _analyze_body(op, count_bytes, is_on_cpu, is_on_gpu)
             body_bytes = bodies[key]
         # Operands and outputs coexist during an operation, unless they share a buffer.
         if live_bytes + body_bytes > peak_bytes:
@@ -127,10 +156,15 @@ def _is_on_host(var: Any) -> bool:
     return bool(var.aval.memory_space == jax.memory.Space.Host)
 
 
-def _analyze_body(op: OpNode, count_bytes: SizeFn, is_on_cpu: bool) -> int:
+def _analyze_body(
+    op: OpNode, count_bytes: SizeFn, is_on_cpu: bool, is_on_gpu: bool
+) -> int:
     """Returns the peak bytes inside a control-flow operation."""
     estimate = partial(
-        estimate_peak_bytes, count_bytes=count_bytes, is_on_cpu=is_on_cpu
+        _find_peak,
+        count_bytes=count_bytes,
+        is_on_cpu=is_on_cpu,
+        is_on_gpu=is_on_gpu,
     )
     if op.name == "conv_general_dilated" and is_on_cpu:
         operands = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in op.shapes]
@@ -206,10 +240,6 @@ def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     if op.name not in FUSIBLE:
         return False
     readers = [ops[index] for index in array.readers]
-    # The rows of a constant stack are constants, so a loop over them needs no stack.
-    is_constant = op.name == "broadcast_in_dim" and not op.shapes[0].shape
-    if is_constant and all(_scans_rows(reader, array) for reader in readers):
-        return True
     for reader in readers:
         # A matrix product absorbs a transpose into its dimension numbers.
         absorbs_transpose = op.name == "transpose" and reader.name == "dot_general"
@@ -228,6 +258,15 @@ def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     return not (has_late_reader and _has_large_operands(op, array))
 
 
+def _mark_constant_stacks(ops: list[OpNode]) -> None:
+    """Fuses the constant stacks of which loops read only rows, which are constants."""
+    for op in ops:
+        if op.name == "broadcast_in_dim" and not op.shapes[0].shape:
+            [array] = op.outputs
+            if all(_scans_rows(ops[index], array) for index in array.readers):
+                array.is_fused = not array.is_result
+
+
 def _scans_rows(op: OpNode, array: ArrayNode) -> bool:
     """Whether `op` is a loop that reads one row of `array` in each iteration."""
     if op.name != "scan":
@@ -235,9 +274,15 @@ def _scans_rows(op: OpNode, array: ArrayNode) -> bool:
     return array not in op.operands[: sum(count_scan_operands(op.params))]
 
 
-def _mark_run_times(ops: list[OpNode]) -> None:
-    """Sets `runs_during`, in reverse order to propagate it along fusion chains."""
+def _mark_run_times(ops: list[OpNode], early: dict[int, int]) -> None:
+    """Sets `runs_during`, in reverse order to propagate it along fusion chains.
+
+    `early` maps the index of an operation to an earlier one at which it runs.
+    """
     for index, op in reversed(list(enumerate(ops))):
+        if index in early:
+            op.runs_during = 1 << early[index]
+            continue
         for array in op.outputs:
             if not array.is_fused:
                 op.runs_during |= 1 << index

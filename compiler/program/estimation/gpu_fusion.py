@@ -1,0 +1,117 @@
+"""Predicts which arrays XLA stores on a GPU, and which its kernels compute again.
+
+A GPU's kernel is limited by its traffic to memory, and hardly by arithmetic. So XLA
+starts with a kernel for each operation. It then repeatedly takes the one whose copying
+into all of its readers saves the most, until no such *fusion* saves anything. This
+module does the same, and counts only bytes.
+
+That matters most in mixed precision. Between two products in bf16, a trace has many
+arrays in fp32, but the kernels compute nearly all of them from the narrow ones.
+"""
+
+import heapq
+from collections import defaultdict
+from collections.abc import Container, Sequence
+
+from jax.extend import core
+
+from diamond.compiler.program.estimation.dataflow import ArrayNode, OpNode
+
+# The results of these are stored, but their kernels can compute their operands.
+_FUSING_READERS = frozenset(
+    {"reduce_sum", "reduce_max", "reduce_min", "reduce_and", "reduce_or", "argmax"}
+)
+
+
+def is_traced_for_gpu(jaxpr: core.Jaxpr) -> bool:
+    """Returns whether a program maps its code over a mesh of GPUs."""
+    meshes = (x.params["mesh"] for x in jaxpr.eqns if x.primitive.name == "shard_map")
+    devices = (mesh.abstract_mesh.abstract_device for mesh in meshes)
+    return any(device and device.platform == "gpu" for device in devices)
+
+
+def find_early_sums(ops: Sequence[OpNode]) -> dict[int, int]:
+    """Maps each addition to a running sum to the index at which its term is ready.
+
+    A stage's trace adds all gradients to their sums at its end. XLA adds each as soon
+    as it can, which frees its memory. The fused arrays must have been marked.
+    """
+    ready: dict[ArrayNode, int] = {}
+    early = {}
+    for index, op in enumerate(ops):
+        times = [ready.get(array, -1) for array in op.inputs]
+        for array in op.outputs:
+            ready[array] = max(times, default=-1) if array.is_fused else index
+        if op.name == "add" and times and min(times) < 0 <= max(times):
+            [total] = op.outputs
+            if total.is_result and not total.readers:
+                early[index] = max(times)
+    return early
+
+
+def mark_fused_on_gpu(ops: Sequence[OpNode], fusible: Container[str]) -> None:
+    """Sets `is_fused` on outputs of the operations whose names are `fusible`."""
+    # A kernel goes by the array that it writes.
+    inputs: dict[ArrayNode, set[ArrayNode]] = {}
+    readers: defaultdict[ArrayNode, set[ArrayNode]] = defaultdict(set)
+    candidates: list[ArrayNode] = []
+    for op in ops:
+        for array in op.outputs:
+            # Arguments take no temporary memory, and their sizes are not recorded.
+            inputs[array] = {x for x in op.inputs if x.num_bytes}
+            for operand in inputs[array]:
+                readers[operand].add(array)
+            if array.num_bytes and _may_fuse(ops, op, array, fusible):
+                candidates.append(array)
+
+    def count_saved_bytes(array: ArrayNode) -> int:
+        """Returns how much less the kernels read and write once `array` is fused."""
+        saved = array.num_bytes * (1 + len(readers[array]))
+        for operand in inputs[array]:
+            # A slice or a gather reads only a part, even if of a type twice as wide.
+            size = min(operand.num_bytes, 2 * array.num_bytes)
+            saved += size * (1 - len(readers[array] - readers[operand]))
+        return saved
+
+    # Fusions change what others save, so the refused ones get another round.
+    while candidates:
+        queue = [(-count_saved_bytes(x), at, x) for at, x in enumerate(candidates)]
+        heapq.heapify(queue)
+        while queue:
+            priority, at, array = heapq.heappop(queue)
+            if (saved := count_saved_bytes(array)) < 0:
+                continue
+            if saved < -priority:
+                heapq.heappush(queue, (-saved, at, array))
+                continue
+            array.is_fused = True
+            for reader in readers[array]:
+                inputs[reader].remove(array)
+                inputs[reader] |= inputs[array]
+            for operand in inputs[array]:
+                readers[operand].remove(array)
+                readers[operand] |= readers[array]
+        refused = (x for x in candidates if not x.is_fused)
+        candidates = [x for x in refused if count_saved_bytes(x) >= 0]
+
+
+def _may_fuse(
+    ops: Sequence[OpNode], op: OpNode, array: ArrayNode, fusible: Container[str]
+) -> bool:
+    """Returns whether every reader of an operation's output could compute it."""
+    if op.name not in fusible or array.is_result or array.is_behind_barrier:
+        return False
+    # A sum of two products, as of a layer and its adapter, is kept in place of both.
+    makers = [
+        ops[x.defined_at].name for x in op.inputs if len(x.readers) == 1 and x.num_bytes
+    ]
+    if op.name in ("add", "add_any") and makers == ["dot_general"] * 2:
+        return False
+    names = (ops[index].name for index in array.readers)
+    # A matrix product absorbs a transpose into its dimension numbers.
+    return all(
+        name in fusible
+        or name in _FUSING_READERS
+        or (op.name, name) == ("transpose", "dot_general")
+        for name in names
+    )
