@@ -78,7 +78,9 @@ def write_download(folder: Path, settings: dict[str, Any]) -> None:
     ).save_pretrained(folder)
     header = {}
     size = 0
-    for name, x in model.named_parameters():
+    saved = model.state_dict()
+    buffers = [(name, x) for name, x in model.named_buffers() if name in saved]
+    for name, x in (*model.named_parameters(), *buffers):
         offsets = [size, size + 2 * x.numel()]
         header[name] = {"dtype": "BF16", "shape": [*x.shape], "data_offsets": offsets}
         size = offsets[1]

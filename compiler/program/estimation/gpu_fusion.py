@@ -15,6 +15,7 @@ from collections.abc import Container, Sequence
 
 from jax.extend import core
 
+from diamond.compiler.compat import iter_equations
 from diamond.compiler.program.estimation.dataflow import ArrayNode, OpNode
 
 # The results of these are stored, but their kernels can compute their operands.
@@ -23,11 +24,18 @@ _FUSING_READERS = frozenset(
 )
 
 
-def is_traced_for_gpu(jaxpr: core.Jaxpr) -> bool:
-    """Returns whether a program maps its code over a mesh of GPUs."""
-    meshes = (x.params["mesh"] for x in jaxpr.eqns if x.primitive.name == "shard_map")
-    devices = (mesh.abstract_mesh.abstract_device for mesh in meshes)
-    return any(device and device.platform == "gpu" for device in devices)
+def suits_gpu_rules(jaxpr: core.Jaxpr) -> bool:
+    """Returns whether a program is mapped over GPUs, and gathers no shards.
+
+    XLA starts such gathers early, which no rule models. The general rules count more
+    arrays, and so come closer to its figure there.
+    """
+    meshes = [x.params["mesh"] for x in jaxpr.eqns if x.primitive.name == "shard_map"]
+    device = meshes[0].abstract_mesh.abstract_device if meshes else None
+    if device is None or device.platform != "gpu":
+        return False
+    names = (equation.primitive.name for equation in iter_equations(jaxpr))
+    return meshes[0].size == 1 or "all_gather" not in names
 
 
 def find_early_sums(ops: Sequence[OpNode]) -> dict[int, int]:

@@ -34,8 +34,8 @@ from diamond.compiler.program.estimation.dataflow import (
 )
 from diamond.compiler.program.estimation.gpu_fusion import (
     find_early_sums,
-    is_traced_for_gpu,
     mark_fused_on_gpu,
+    suits_gpu_rules,
 )
 from diamond.compiler.step.model_variables import is_float
 
@@ -97,7 +97,7 @@ def estimate_peak_bytes(
         >>> estimate_peak_bytes(traced.jaxpr, [])
         256
     """
-    is_on_gpu = is_traced_for_gpu(jaxpr)
+    is_on_gpu = suits_gpu_rules(jaxpr)
     peak_bytes = _find_peak(jaxpr, aliases, count_bytes, is_on_cpu, is_on_gpu)
     if is_on_gpu and count_bytes is count_device_bytes:
         return peak_bytes + min(int(_GAPS_SHARE * peak_bytes), _MAX_GAPS_BYTES)
