@@ -9,8 +9,10 @@ Einsum letters are b: examples, t: tokens, e: width and v: vocabulary.
 """
 
 import math
+import operator
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, reduce
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import jax
@@ -40,6 +42,13 @@ _MAX_SIZES = 8
 _MIN_ROWS = 64
 
 
+class Factors(NamedTuple):
+    """The two operands of one product that is added to the logits."""
+
+    features: jax.Array
+    kernel: jax.Array
+
+
 class LogitSums(NamedTuple):
     """Reductions over the vocabulary, `[examples, tokens]` in at least fp32.
 
@@ -63,6 +72,7 @@ class FactoredLogits:
         kernel: `[width, vocab]`, or a tied embedding `[vocab, width]`.
         vocab_dim: The dim of `kernel` that is the vocabulary.
         trained: Logits that replace some of the product's, if any do.
+        added: Further products, as of an adapter, with kernels in the same layout.
         cap: If set, each logit z becomes `cap * tanh(z / cap)`.
 
     Example:
@@ -75,6 +85,7 @@ class FactoredLogits:
     kernel: jax.Array
     vocab_dim: int
     trained: TokenLogits | None = None
+    added: Sequence[Factors] = field(default=(), kw_only=True)
     cap: float | None = field(default=None, kw_only=True)
     ndim = 3
 
@@ -87,16 +98,18 @@ class FactoredLogits:
         """Reduces each token's logits, given its class in `[examples, tokens]`."""
         num_tokens = targets.shape[1]
         size = choose_block_size(num_tokens)
-        x, classes = (pad_to_blocks(a, size, 1) for a in (self.features, targets))
+        classes = pad_to_blocks(targets, size, 1)
+        products = [
+            Factors(pad_to_blocks(x, size, 1), kernel)
+            for x, kernel in [(self.features, self.kernel), *self.added]
+        ]
         subscripts = "ev" if self.vocab_dim else "ve"
         num_classes = self.kernel.shape[self.vocab_dim]
         is_kept = None
         if self.trained is not None:
             is_kept = jnp.ones((1, 1, num_classes), bool)
             is_kept = is_kept.at[..., self.trained.columns].set(False, mode="drop")
-        sums = _reduce_blocks(
-            size, subscripts, self.cap, x, self.kernel, classes, is_kept
-        )
+        sums = _reduce_blocks(size, subscripts, self.cap, products, classes, is_kept)
         sums = LogitSums(*(a[:, :num_tokens] for a in sums))
         if self.trained is None:
             return sums
@@ -121,7 +134,7 @@ class FrozenLogits(FactoredLogits):
 
     def reduce(self, targets: jax.Array) -> LogitSums:
         """Reduces the logits of each token that has a class in `[examples, tokens]`."""
-        assert self.cap is None
+        assert self.cap is None and not self.added
         x = self.features.reshape(targets.size, -1)
         inputs, kernel = jax.lax.stop_gradient((x, self.kernel))
         subscripts = "ev" if self.vocab_dim else "ve"
@@ -242,8 +255,7 @@ def _reduce_blocks(
     size: int,
     subscripts: str,
     cap: float | None,
-    x: jax.Array,
-    kernel: jax.Array,
+    products: list[Factors],
     targets: jax.Array,
     is_kept: jax.Array | None,
 ) -> LogitSums:
@@ -251,21 +263,31 @@ def _reduce_blocks(
 
     With `is_kept`, of shape `[1, 1, vocab]`, only the classes that it marks count.
     """
-    return _forward(size, subscripts, cap, x, kernel, targets, is_kept)[0]
+    return _forward(size, subscripts, cap, products, targets, is_kept)[0]
+
+
+def _compute_block(
+    size: int, subscripts: str, products: list[Factors], index: jax.Array
+) -> jax.Array:
+    """Returns the sum of the products for one block of tokens."""
+    terms = (
+        einsum(f"bte,{subscripts}->btv", read_block(x, index, size, 1), kernel)
+        for x, kernel in products
+    )
+    return reduce(operator.add, terms)
 
 
 def _forward(
     size: int,
     subscripts: str,
     cap: float | None,
-    x: jax.Array,
-    kernel: jax.Array,
+    products: list[Factors],
     targets: jax.Array,
     is_kept: jax.Array | None,
 ) -> tuple[LogitSums, tuple[Any, ...]]:
     def reduce_block(index: jax.Array) -> LogitSums:
-        block, classes = (read_block(a, index, size, 1) for a in (x, targets))
-        logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
+        classes = read_block(targets, index, size, 1)
+        logits = apply_cap(_compute_block(size, subscripts, products, index), cap)
         if is_kept is not None:
             logits = jnp.where(is_kept, logits, 0)
         target_logits = jnp.where(_mark_targets(logits, classes), logits, 0)
@@ -277,18 +299,19 @@ def _forward(
     # ZeRO-3 rematerializes the whole loss. The name lets its policy save the results
     # instead of running the loop again.
     sums = checkpoint_name(sums, COLLECTIVE_OUTPUT)
-    return sums, (x, kernel, targets, is_kept, sums.lse)
+    return sums, (products, targets, is_kept, sums.lse)
 
 
 def _begin_gradient(
     size: int, subscripts: str, cap: float | None, *operands: Any
 ) -> Any:
-    """Like `_forward`, and tells `_backward` whether the kernel is frozen."""
+    """Like `_forward`, and tells `_backward` which kernels are frozen."""
     sums, residuals = _forward(
         size, subscripts, cap, *jax.tree.map(lambda each: each.value, operands)
     )
     # Residuals are traced, so only their structure can carry a static fact.
-    return sums, (*residuals, () if operands[1].perturbed else None)
+    trained = [() if kernel.perturbed else None for _, kernel in operands[0]]
+    return sums, (*residuals, trained)
 
 
 def _backward(
@@ -297,39 +320,48 @@ def _backward(
     cap: float | None,
     residuals: tuple[Any, ...],
     d_sums: LogitSums,
-) -> tuple[jax.Array, jax.Array | None, None, None]:
-    x, kernel, targets, is_kept, lse, trained = residuals
+) -> tuple[list[Factors], None, None]:
+    products, targets, is_kept, lse, trained = residuals
     d_sums = LogitSums(
         *(jnp.zeros_like(lse) if isinstance(d, SymbolicZero) else d for d in d_sums)
     )
     zero, d_sums = make_zero_after(d_sums)
 
-    def add_block(grads: tuple[jax.Array, jax.Array], index: jax.Array) -> Any:
-        dx, d_kernel = grads
-        block, classes = (read_block(a, index, size, 1) for a in (x, targets))
+    def add_block(grads: list[Factors], index: jax.Array) -> Any:
+        classes = read_block(targets, index, size, 1)
         block_lse, d_lse, d_target, d_total = (
             read_block(a, index, size, 1)[..., None] for a in (lse, *d_sums)
         )
-        logits = apply_cap(einsum(f"bte,{subscripts}->btv", block, kernel), cap)
+        logits = apply_cap(_compute_block(size, subscripts, products, index), cap)
         d_logits = d_lse * jnp.exp(logits - block_lse) + d_total
         d_logits += jnp.where(_mark_targets(logits, classes), d_target, 0)
         if is_kept is not None:
             d_logits = jnp.where(is_kept, d_logits, 0)
         # As in `fp32_einsum`, the products run in the precision of their operands.
-        d_logits = apply_cap_vjp(logits, cap, d_logits).astype(x.dtype)
-        d_block = jnp.einsum(f"btv,{subscripts}->bte", d_logits, kernel)
-        d_kernel += einsum(f"bte,btv->{subscripts}", block, d_logits)
-        return (write_block(dx, d_block, index, 1), d_kernel), None
+        narrow = apply_cap_vjp(logits, cap, d_logits).astype(products[0].features.dtype)
+        sums = []
+        for (x, kernel), (dx, d_kernel) in zip(products, grads, strict=True):
+            block = read_block(x, index, size, 1)
+            d_block = jnp.einsum(f"btv,{subscripts}->bte", narrow, kernel)
+            term = einsum(f"bte,btv->{subscripts}", block, narrow)
+            sums.append(Factors(write_block(dx, d_block, index, 1), d_kernel + term))
+        return sums, None
 
-    # The kernel's gradient is a sum over tokens, which needs fp32.
-    zeros = jnp.full(x.shape, zero, x.dtype), jnp.full(kernel.shape, zero, lse.dtype)
-    indices = jnp.arange(targets.shape[1] // size)
-    (dx, d_kernel), _ = jax.lax.scan(add_block, zeros, indices)
-    # A frozen kernel's gradient is dead code, unless it passes through the barrier.
-    rounded = None if trained is None else d_kernel.astype(kernel.dtype)
-    # XLA would otherwise keep the wide sum until the whole backward pass has ended.
-    dx, rounded = jax.lax.optimization_barrier((dx, rounded))
-    return dx, rounded, None, None
+    # A kernel's gradient is a sum over tokens, which needs fp32.
+    zeros = [
+        Factors(
+            jnp.full(x.shape, zero, x.dtype), jnp.full(kernel.shape, zero, lse.dtype)
+        )
+        for x, kernel in products
+    ]
+    grads, _ = jax.lax.scan(add_block, zeros, jnp.arange(targets.shape[1] // size))
+    rounded = []
+    for (dx, wide), (_, kernel), mark in zip(grads, products, trained, strict=True):
+        # A frozen kernel's gradient is dead code, unless it passes through the barrier.
+        d_kernel: Any = None if mark is None else wide.astype(kernel.dtype)
+        rounded.append(Factors(dx, d_kernel))
+    # XLA would otherwise keep the wide sums until the whole backward pass has ended.
+    return jax.lax.optimization_barrier(rounded), None, None
 
 
 _reduce_blocks.defvjp(_begin_gradient, _backward, symbolic_zeros=True)

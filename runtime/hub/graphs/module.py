@@ -18,7 +18,7 @@ from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.runtime.hub.graphs.block_calls import GraphCall, find_attribute
 from diamond.runtime.hub.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
 from diamond.runtime.hub.graphs.head import split_head
-from diamond.runtime.models.factored_logits import FactoredLogits, Logits
+from diamond.runtime.models.factored_logits import FactoredLogits, Factors, Logits
 from diamond.runtime.models.layers import read_kernel
 from diamond.runtime.models.sharded_layers import PoolsVariables
 from diamond.runtime.models.token_rows import compute_token_logits
@@ -76,7 +76,7 @@ class GraphModule(PoolsVariables):
         return self(tokens) if logits is None else logits
 
     def _factor_logits(self, tokens: jax.Array) -> Logits | None:
-        """Returns None unless the rows are long, and the head is one plain matrix."""
+        """Returns None unless the rows are long, and the head is one matrix."""
         model = self.graph_model
         graph = model.graphs.get("eval" if self.deterministic else "train")
         inputs = jax.tree.leaves(tokens)
@@ -86,29 +86,44 @@ class GraphModule(PoolsVariables):
         if not has_long_rows or not (head := split_head(model, graph)):
             return None
         layer = find_attribute(self, head.weight.rpartition(".")[0])
-        if hasattr(layer, "adapter"):
-            return None
         kernel = widen(read_kernel(find_attribute(self, head.weight)))
-        [features] = self.run_graph(head.body, inputs)
+        key = self._take_key()
+        [features] = GraphCall(self, inputs, key).run(head.body)
         features = (head.scale * features).astype(kernel.dtype)
+        added = []
+        if hasattr(layer, "adapter"):
+            # A draw is seeded by the index of its node, which follows the body's.
+            key = jax.random.fold_in(key, len(head.body.nodes))
+            added.append(self._factor_adapter(layer.adapter, features, key))
         if features.ndim != 3:  # A classifier has one vector for a whole row.
-            return apply_cap(fp32_einsum("...e,ve->...v", features, kernel), head.cap)
+            products = [Factors(features, kernel), *added]
+            terms = [fp32_einsum("...e,ve->...v", *each) for each in products]
+            return apply_cap(jnp.stack(terms).sum(0), head.cap)
         trained = None
         if hasattr(layer, "token_rows"):
             trained = compute_token_logits(
                 features, layer.token_rows, len(kernel), None
             )
         return FactoredLogits(
-            features, kernel, vocab_dim=0, trained=trained, cap=head.cap
+            features, kernel, vocab_dim=0, trained=trained, added=added, cap=head.cap
         )
+
+    def _factor_adapter(self, adapter: Any, x: jax.Array, key: jax.Array) -> Factors:
+        """Returns what LoRA adds to the logits, given the head's input."""
+        if adapter.dropout and not self.deterministic:
+            is_kept = jax.random.uniform(key, x.shape) >= adapter.dropout
+            x = jnp.where(is_kept, x / (1 - adapter.dropout), 0)
+        return Factors(x @ adapter.a[...].T, adapter.scale * adapter.b[...])
 
     def run_graph(self, graph: Graph, inputs: Sequence[Any]) -> list[Any]:
         """Runs a graph on this module's tensors, and updates the buffers."""
+        return GraphCall(self, inputs, self._take_key()).run(graph)
+
+    def _take_key(self) -> jax.Array:
         # An evaluation neither advances the random key nor updates buffers. It may run
         # under a JAX transformation such as `jit`, while the module was created outside
         # that transformation, and NNX raises an error if such a module is changed.
-        key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
-        return GraphCall(self, inputs, key).run(graph)
+        return self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
 
     def locate_blocks(self) -> tuple[str, int]:
         """Returns the path of the main list of blocks, and their number."""

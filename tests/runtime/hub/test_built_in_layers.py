@@ -13,7 +13,7 @@ from diamond.compiler.compat import iter_equations
 from diamond.compiler.parallelism.layers import token_blocks
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
-from diamond.dsl.vocabulary import Train
+from diamond.dsl.vocabulary import Lora, Train
 from diamond.runtime.hub.graphs.graph import (
     Graph,
     GraphModel,
@@ -35,6 +35,7 @@ from diamond.runtime.hub.imported.download import open_weights
 from diamond.runtime.hub.imported.importing import import_folder
 from diamond.runtime.hub.imported.open import read_graph
 from diamond.runtime.hub.imported.packing import set_separator
+from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.models.mixture import apply_with_metrics
 from diamond.runtime.tasks.losses import cross_entropy
@@ -185,6 +186,25 @@ def test_scaled_and_capped_logits_give_the_same_gradients_when_factored():
     run = jax.jit(jax.value_and_grad(compute_loss, 1), static_argnums=0)
     whole, weights = replace(model, has_built_in_layers=False), draw_weights(model)
     assert_close(run(model, weights), run(whole, weights))
+
+
+def test_a_head_with_an_adapter_is_factored_too():
+    model = make_traced_model()
+    tensors = {k: x._replace(role="matrix") for k, x in model.tensors.items()}
+    model = replace(model, tensors=tensors)
+    draw = np.random.default_rng(0).standard_normal
+
+    def compute(factors, is_factored):
+        module = GraphModule(model, nnx.Rngs(0), draw_weights(model))
+        add_adapters(module, Lora(rank=2, alpha=0.2, dropout=0.3), nnx.Rngs(0))
+        nnx.update(module.embed.adapter, factors)
+        logits, _ = apply_with_metrics(module, TOKENS, may_factor=is_factored)
+        assert isinstance(logits, FactoredLogits) == is_factored
+        return cross_entropy(logits, jnp.asarray(TOKENS[::-1])).sum()
+
+    run = jax.jit(jax.value_and_grad(compute), static_argnums=1)
+    factors = {"a": draw((2, WIDTH), "f4"), "b": draw((VOCABULARY, 2), "f4")}
+    assert_close(run(factors, True), run(factors, False))
 
 
 @pytest.mark.parametrize("version", [2, 4])
