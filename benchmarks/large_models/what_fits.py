@@ -147,7 +147,9 @@ def iter_stages(path: Path, compiled: Container[int]) -> Iterator[Stage]:
     for index, part in enumerate(cut_model(hosted, task, shapes)):
         _, own, plan = plan_stage(hosted, task, shapes, part)
         tracer = estimator._make_tracer(hosted, part, own, plan)
-        estimate = tracer.estimate(is_on_cpu=False, counts_coding=False)
+        estimate = tracer.estimate(
+            is_on_cpu=False, counts_coding=False, counts_memory=True
+        )
         stage = Stage(len(part.blocks), estimate.peak_bytes)
         if index in compiled:
             function, arguments = tracer._passes["backward"]
