@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.packing import FORMATS, quantize
+from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
 
 _NF4 = FORMATS["nf4"]
 # XLA takes subnormal numbers for zero. That changes no code while a group's scale is
@@ -20,21 +20,20 @@ _NF4 = FORMATS["nf4"]
 _SCALE_RANGE = 2.0**64
 
 
-def quantize_nf4(
-    rows: NDArray[Any], step: int, cpu: jax.Device
-) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Returns `quantize("nf4", rows, step)`, which it calls for any unusual values."""
-    if rows.size % _NF4.group:
-        return quantize("nf4", rows, step)
+def pack_nf4(rows: NDArray[Any], packing: Packing, cpu: jax.Device) -> Any:
+    """Returns what `join_blocks` makes of `quantize`, and calls those in odd cases."""
+    block = packing.block
+    if rows.size % _NF4.group or block == 1:
+        return packing.join_blocks(*quantize("nf4", rows, block))
     if rows.dtype != jnp.bfloat16:
         rows = rows.astype(np.float32, copy=False)
     groups = jax.device_put(rows.reshape(-1, _NF4.group), cpu)
     scales = np.asarray(_find_largest(groups)).view(np.float32)
     if not 1 / _SCALE_RANGE <= scales.min() <= scales.max() <= _SCALE_RANGE:
-        return quantize("nf4", rows, step)
+        return packing.join_blocks(*quantize("nf4", rows, block))
+    scales = scales.repeat(_NF4.group // block)[:, None]
     codes = np.asarray(_find_codes(groups, 1 / scales))
-    scales = scales.repeat(_NF4.group // step)
-    return codes.reshape(rows.shape), scales.reshape(len(rows), -1)
+    return np.hstack([codes, scales.view(np.uint8)]).reshape(len(rows), -1)
 
 
 @jax.jit
@@ -47,6 +46,12 @@ def _find_largest(groups: jax.Array) -> jax.Array:
 
 @jax.jit
 def _find_codes(groups: jax.Array, inverse_scales: jax.Array) -> Any:
-    scaled = groups.astype(np.float32) * inverse_scales[:, None]
+    """Returns the codes of each block, two in a byte."""
     midpoints = (_NF4.levels[1:] + _NF4.levels[:-1]) / 2
-    return sum((scaled > midpoint).view(np.uint8) for midpoint in midpoints)
+
+    def find_nearest(values: jax.Array) -> Any:
+        scaled = values.astype(np.float32) * inverse_scales
+        return sum((scaled > midpoint).view(np.uint8) for midpoint in midpoints)
+
+    first, last = jnp.split(groups.reshape(len(inverse_scales), -1), 2, axis=1)
+    return 16 * find_nearest(first) + find_nearest(last)

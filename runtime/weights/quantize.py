@@ -16,7 +16,7 @@ from diamond.compiler.compat.meshes import is_backend_known_to_run
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
 from diamond.compiler.step.lookups import find_host
 from diamond.runtime.weights.chunks import run_on_all_cores
-from diamond.runtime.weights.compiled_nf4 import quantize_nf4
+from diamond.runtime.weights.compiled_nf4 import pack_nf4
 from diamond.runtime.weights.lazy import LazyJoin, LazyStack, LazyTensor, release_pages
 
 # Quantizing passes over its values many times, so they should stay in a core's cache.
@@ -90,22 +90,18 @@ class _PackedTensor:
         tensor, packing = self._tensor, self._packing
         outputs = packing.order_dims(len(self.shape))[: -packing.input_dims]
         num_rows = math.prod(self.shape[dim] for dim in outputs)
-        chunk_values = _CHUNK_VALUES
+        cpu = None
         if self.format == packing.format:
             read_codes = tensor.read_codes
         else:
             matrix = packing.to_rows(np.asarray(tensor[()]))
-            cpu = None
             if packing.format == "nf4" and matrix.size >= _COMPILED_CHUNK_VALUES:
                 cpu = _find_started_cpu()
-            if cpu:
-                chunk_values = _COMPILED_CHUNK_VALUES
 
             def read_codes(rows: slice, step: int) -> Any:
-                if cpu:
-                    return quantize_nf4(matrix[rows], step, cpu)
                 return quantize(packing.format, matrix[rows], step)
 
+        chunk_values = _COMPILED_CHUNK_VALUES if cpu else _CHUNK_VALUES
         # A chunk must end where a group of values with one scale does.
         unit = FORMATS[packing.format].group // packing.block
         count = unit * -(-chunk_values * num_rows // (unit * math.prod(tensor.shape)))
@@ -113,7 +109,10 @@ class _PackedTensor:
 
         def pack_chunk(start: int) -> None:
             rows = slice(start, min(start + count, num_rows))
-            packed[rows] = packing.join_blocks(*read_codes(rows, packing.block))
+            if cpu:
+                packed[rows] = pack_nf4(matrix[rows], packing, cpu)
+            else:
+                packed[rows] = packing.join_blocks(*read_codes(rows, packing.block))
             # What has been read of the file would otherwise count as this process's.
             if start // count % (_VALUES_IN_MEMORY // chunk_values) == 0:
                 release_pages(tensor)

@@ -149,6 +149,8 @@ class BaseCopy:
         weights = BaseWeights(self.scheme, self.root, self.note, unread)
         # A stage with a checkpoint loads that, and not these files.
         if may_defer and not self.run.list_saved_steps() and weights.list_unhashed():
+            # This finds most wrong downloads while the user is still there.
+            self._compare_with_offer(weights.select_samples())
             return None
         return self._compare(weights, has_trained=has_trained)
 
@@ -163,9 +165,12 @@ class BaseCopy:
             state = load()
         return state, self._compare(weights, has_trained=False)
 
-    def _compare(self, weights: BaseWeights, *, has_trained: bool) -> dict[str, str]:
+    def _compare_with_offer(self, weights: BaseWeights) -> None:
         if difference := weights.find_difference((self.offered or {}).get(WEIGHTS, {})):
             raise _refuse(difference)
+
+    def _compare(self, weights: BaseWeights, *, has_trained: bool) -> dict[str, str]:
+        self._compare_with_offer(weights)
         # All machines may have replaced their copies since this one's checkpoint.
         resumed = self.run.path if has_trained or self.run.list_saved_steps() else None
         pin_or_refuse(weights, self.run.path, resumed)
@@ -195,7 +200,9 @@ class BaseCopy:
     def recheck(self, may_lack: bool) -> None:
         """Compares the coordinator's base once training has ended."""
         self.check_settings()
-        self.check_weights(may_lack=may_lack, has_trained=True)
+        # The final model of a pipeline takes nothing from shards that it may lack.
+        if not (may_lack and Shards(self.scheme, self.root).by_parameter):
+            self.check_weights(has_trained=True)
 
 
 def _refuse(difference: str) -> UnequalBaseError:

@@ -357,7 +357,7 @@ def _serve(
         elif not record.has_model:
             # A site that could not send the model before may be able to now.
             record.served = []
-        # The final model takes its frozen weights from files that may have been
+        # The final model may take frozen weights from files that may have been
         # overwritten during the run.
         BaseCopy(
             scheme=scheme, root=options.root, run=run, offered=base, note=progress.note

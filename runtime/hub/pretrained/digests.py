@@ -16,7 +16,7 @@ import json
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -117,6 +117,15 @@ class BaseWeights:
             for file, stamp in self._stamps.items()
             if not is_cached(self.root, _make_key(self._extents[file]), {file: stamp})
         ]
+
+    def select_samples(self) -> "BaseWeights":
+        """Returns this copy with only one small parameter of each file."""
+        sizes = {name: sum(x.nbytes for x in xs) for name, xs in self._tensors.items()}
+        samples: dict[Path, str] = {}
+        for name in sorted(sizes, key=sizes.__getitem__):
+            if sizes[name] <= MAX_UNCACHED_BYTES:
+                samples.setdefault(self._locate(name)[0], name)
+        return replace(self, unread={*self.unread, *sizes} - {*samples.values()})
 
     @contextlib.contextmanager
     def hash_while_loading(self) -> Iterator[None]:

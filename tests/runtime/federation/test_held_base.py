@@ -26,7 +26,12 @@ from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.hub.pretrained import digests, slots
 from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 from diamond.runtime.training.saving.run_store import open_store
-from tests.helpers.model_folders import damage_tensor, write_chat_project
+from tests.helpers.model_folders import (
+    damage_tensor,
+    make_tensors,
+    write_chat_project,
+    write_folder,
+)
 from tests.helpers.studies import Consortium, kill
 
 SCHEME = """
@@ -112,7 +117,7 @@ def test_the_base_is_hashed_as_it_is_loaded(tmp_path, monkeypatch):
     expected = digests.BaseWeights(scheme, tmp_path, print).digests
     task = open_session(scheme, tmp_path, engine=None).task
     load = partial(task.load_weights, make_zeros(task.abstract_params()))
-    monkeypatch.setattr(digests, "MAX_UNCACHED_BYTES", 0)
+    monkeypatch.setattr(digests, "MAX_UNCACHED_BYTES", 200)
     # A pass that only hashes would show a note.
     copy = BaseCopy(
         scheme, tmp_path, RunDirectory(tmp_path), {"weights": expected}, pytest.fail
@@ -123,6 +128,11 @@ def test_the_base_is_hashed_as_it_is_loaded(tmp_path, monkeypatch):
     damage_tensor(tmp_path / "base", "lm_head.weight")
     with pytest.raises(SetupError, match=r"`head.kernel` in .* differs"):
         copy.load_and_check(load, unread=())
+    copy.recheck(may_lack=True)  # A pipeline's coordinator no longer needs the files.
+    # Another model is refused before anything is loaded.
+    write_folder(tmp_path / "base", {key: -x for key, x in make_tensors().items()})
+    with pytest.raises(SetupError, match="differs"):
+        copy.check_weights(may_defer=True)
 
 
 def test_another_cut_needs_room_for_another_base(tmp_path, monkeypatch):

@@ -314,8 +314,6 @@ def test_a_new_cut_and_a_new_site_fetch_what_they_lack(tmp_path, monkeypatch):
     assert list_download(tmp_path / "site0") == ["0.safetensors", "1.safetensors"]
     assert list_download(tmp_path / "site1") == ["1.safetensors"]
     assert result.metrics == pytest.approx(study.simulate().metrics, abs=1e-5)
-    # This coordinator has had all files, so its final model is complete without them.
-    shutil.rmtree(tmp_path / "base")
     assert read_run(study.run_dir).tensors.keys() > WEIGHTS.keys()
 
 
