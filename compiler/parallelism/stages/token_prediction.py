@@ -154,7 +154,7 @@ def _add_slice(
     slices = jax.lax.dynamic_update_index_in_dim(
         _split_slices(decoded), tokens, index, axis=1
     )
-    return slices.reshape(decoded.shape)
+    return jnp.reshape(slices, decoded.shape)
 
 
 def _split_slices(tokens: jax.Array) -> jax.Array:
