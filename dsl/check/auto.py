@@ -37,6 +37,7 @@ def report_auto(span: Span, field: Field, target: Target, ctx: Context) -> Inval
     can_omit = not field.is_required and target.path[-1] == target.name
     omit_hint = f", or omit `{target.name}` to use its default" if can_omit else ""
     if target.path[0] == "parallelism" and {"bits", "gradient_bits"} & {*target.path}:
+        what = "this value"  # A number in its path counts cuts, and not phases.
         omit_hint = ", or leave all bits of a `pipeline` open with `compression = auto`"
     return ctx.report(
         "D034",

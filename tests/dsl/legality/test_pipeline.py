@@ -131,7 +131,7 @@ def test_a_setting_of_a_codec_that_stages_ignore_gets_a_warning(codec, size, unu
         ("rotated(gradient_bits = [])", ["`gradient_bits` has 0 numbers"]),
         ("rotated(gradient_bits = [1, 0])", ["than 0, not 0"]),
         ("rotated(bits = [4, 9])", ["at most 8, not 9"]),
-        ("rotated(bits = [4, auto])", ["the planner cannot choose"]),
+        ("rotated(bits = [4, auto])", ["the planner cannot choose this value"]),
         ("rotated(bits = [4, 6]), schedule = interleaved, chunks = 2", ["a list of"]),
         ("rotated(gradient_bits = 2), schedule = interleaved, chunks = 2", []),
     ],
