@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from contextvars import ContextVar
 from typing import Any
 
 import jax
@@ -16,7 +15,8 @@ from diamond.compiler.compat.private import (
 )
 from diamond.compiler.device_grid import arrange_devices
 
-_promised_kind: ContextVar[str | None] = ContextVar("promised_kind", default=None)
+# JAX keys its cached traces by this context, which it would not do for a `ContextVar`.
+_promised_kind = jax.make_user_context(None)
 
 
 def make_mesh(
@@ -99,15 +99,9 @@ def is_traced_for_one_cpu() -> bool:
 
 @contextlib.contextmanager
 def promise_manual_devices(kind: str | None) -> Iterator[None]:
-    """Declares that what is traced here without a mesh will run in a `shard_map`.
-
-    Use it only with an `axis_env`, which keeps these traces apart in JAX's caches.
-    """
-    token = _promised_kind.set(kind)
-    try:
+    """Declares that what is traced here without a mesh will run in a `shard_map`."""
+    with _promised_kind(kind):
         yield
-    finally:
-        _promised_kind.reset(token)
 
 
 def get_manual_device_kind() -> str | None:
@@ -117,7 +111,8 @@ def get_manual_device_kind() -> str | None:
     """
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty:
-        return _promised_kind.get()
+        kind: str | None = _promised_kind.value
+        return kind
     if mesh.abstract_device is None or set(mesh.manual_axes) != set(mesh.axis_names):
         return None
     return str(mesh.abstract_device.device_kind)

@@ -15,6 +15,7 @@ WORKERS = {
     "buckets.terabyte",
     "fine_tuning.with_diamond",
     "fine_tuning.with_trl",
+    "large_models.buffers",
     "planning.choices.rotation",
     "planning.prediction.witness",
     "thin_links.frontier.diamond_steps",

@@ -36,7 +36,10 @@ from diamond.runtime.weights.quantized import list_stored
 
 METADATA = {"writer": "diamondc import"}
 MAX_UNCACHED_BYTES = 2**26  # Hashing so little takes no time that a cache would save.
-_ADVICE = "copy or download the revision that was imported, or import the model again"
+_ADVICE = (
+    "copy or download the revision that was imported, or import the model again for a "
+    "new run"
+)
 
 
 @dataclass(frozen=True)

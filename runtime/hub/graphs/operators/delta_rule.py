@@ -136,7 +136,8 @@ _run_chunks.defvjp(_run_forward, _run_backward)
 
 
 def _write(stack: Array, index: Array, entry: Array) -> Array:
-    return lax.dynamic_update_index_in_dim(stack, entry, index, axis=0)
+    written: Array = lax.dynamic_update_index_in_dim(stack, entry, index, axis=0)
+    return written
 
 
 def _run_chunk(state: Array, chunk: list[Array]) -> tuple[Array, Array]:
