@@ -1,5 +1,6 @@
 """The coordinator saves what was trained, and readers add the pretrained rest."""
 
+import json
 import shutil
 from dataclasses import replace
 
@@ -113,8 +114,14 @@ def test_the_model_takes_its_base_from_the_pretrained_files(settings, tmp_path):
         read_run(copy)
 
     diamond.export(copy, tmp_path / "b", adapter=True)
-    first, second = tmp_path.glob("*/adapter_model.safetensors")
-    assert first.read_bytes() == second.read_bytes()
+    first, second = map(read_tensors, tmp_path.glob("*/adapter_model.safetensors"))
+    np.testing.assert_equal(first, second)
+    # The configs differ only in the base's path, which would now lead nowhere.
+    before, after = (
+        json.loads((tmp_path / name / "adapter_config.json").read_text())
+        for name in "ab"
+    )
+    assert after == before | {"base_model_name_or_path": None}
 
 
 @pytest.mark.slow
