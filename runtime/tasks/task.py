@@ -101,6 +101,7 @@ def make_task(
     """
     if loss is None:
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
+    unadapted = model
     if model is not None:
         model = adapt_model(model, scheme.train)
     if model is not None and scheme.train.adapt and scheme.train.adapt.base:
@@ -115,7 +116,8 @@ def make_task(
             scheme, pipeline, model, loss, optimizer, shapes, inputs
         )
     else:
-        objective = make_objective(scheme.train, loss, inputs, model=model)
+        # This only looks for buffers, and hundreds of adapters are slow to build.
+        objective = make_objective(scheme.train, loss, inputs, model=unadapted)
         task = build_task(
             scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
         )
