@@ -10,12 +10,13 @@ the two repeated blocks. This needs `transformers`.
 """
 
 import argparse
-import itertools
 import resource
 import time
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+import numpy as np
 
 from benchmarks.large_models.import_memory import write_download
 from benchmarks.large_models.random_llama import INDEX
@@ -65,8 +66,10 @@ def main() -> None:
         target = options.folder / "base"
         importing.import_folder(source, target, log, length=options.length)
     total = time.process_time() - writing
-    first, *repeats, _ = (end - start for start, end in itertools.pairwise(ends))
-    repeat = sum(repeats) / len(repeats)
+    # Each of the two comparisons reads the clock before each block, and at its end.
+    rows = np.reshape(ends, (2, NUM_MEASURED + 1))
+    first, second, third, _ = np.diff(rows).sum(axis=0)
+    repeat = (second + third) / 2
     size = sum(path.stat().st_size for path in source.iterdir())
     more_hashing = sum(hashing) * (WHOLE_BYTES / size - 1)
     whole = total + more_hashing + (NUM_BLOCKS - NUM_MEASURED) * repeat

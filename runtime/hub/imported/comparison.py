@@ -5,10 +5,8 @@ wrong wiring shows as a wrong block. Where a block's result differs from PyTorch
 by rounding, PyTorch's takes its place, so that rounding does not pile up with depth.
 Any larger difference is carried on to the logits.
 
-Only the first block of each kind is computed in full. In all others, both sides apply
-the large matrices to a few tokens, which saves most of the work. The rest of such a
-block still gets the whole row, since the graph takes no other length, and since a short
-row would hide a wrong window of attention.
+A block is a *repeat* if an earlier one has the same nodes and gets the same masks. On a
+long row, both sides may skip the repeats, which are then compared on a short row.
 
 Both sides read a block's weights at about the same time, which makes one pass over the
 disk. This module needs no PyTorch. `weightless.py` runs that side.
@@ -17,6 +15,7 @@ disk. This module needs no PyTorch. `weightless.py` runs that side.
 import functools
 import itertools
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -28,7 +27,7 @@ from diamond.compiler.compat.compilation import UNOPTIMIZED
 from diamond.runtime.hub.graphs.graph import GraphModel, Node, Ref, map_refs
 from diamond.runtime.hub.graphs.interpreter import run_graph
 from diamond.runtime.hub.graphs.operators.table import OPERATORS
-from diamond.runtime.hub.graphs.pieces import Piece, cut_graph, cut_pieces, list_pieces
+from diamond.runtime.hub.graphs.pieces import Piece, cut_pieces
 from diamond.runtime.hub.imported.sliced_weights import SLICED_OPERATORS, SlicedWeights
 
 # The graph's logits may differ from PyTorch's by this fraction of the largest logit.
@@ -43,28 +42,48 @@ _run_unoptimized = jax.jit(run_graph, static_argnums=0, compiler_options=UNOPTIM
 _attend = OPERATORS["scaled_dot_product_attention"]
 
 
-def list_repeated_weights(model: GraphModel) -> frozenset[str]:
-    """Returns the weights of linear layers in all blocks but the first of each kind."""
-    pieces = list_pieces(cut_graph(model, model.graphs["eval"]).steps)
-    firsts = {piece.graph: piece.block for piece in reversed(pieces)}
-    repeats = set(model.blocks).difference(firsts.values())
-    return frozenset(
-        node.args["weight"].key
-        for node in model.graphs["eval"].nodes
-        if node.block in repeats and node.op.partition(".")[0] == "linear"
-    )
+def list_repeats(model: GraphModel) -> list[Piece]:
+    """Returns the repeats that only map the result of the block before to their own."""
+    graph = model.graphs["eval"]
+    pieces = cut_pieces(model, graph)
+    calls = Counter(piece.block for piece in pieces)
+    kinds, repeats = set(), []
+    for before, piece in itertools.pairwise(pieces):
+        learned = tuple(piece.reads[at] for at in piece.learned)
+        kind = piece.graph, *(ref for ref in piece.reads if ref not in learned)
+        # A piece may end with code that the model runs between two blocks.
+        makers = [
+            graph.nodes[x.key].block
+            for x in (*learned, *piece.writes)
+            if x.kind == "node"
+        ]
+        is_plain = learned == before.writes and makers == [before.block, piece.block]
+        if kind in kinds and is_plain and before.block and calls[piece.block] == 1:
+            repeats.append(piece)
+        kinds.add(kind)
+    return repeats
 
 
 class Comparison:
     """One run of a model's graph for evaluation, on the input `x`.
 
+    The blocks of `skipped`, which come from `list_repeats`, pass on their input.
+
     Attributes:
         blocks: The blocks that can be compared. A block that the model comes back to
             after other code cannot, and is checked by what follows it.
         expected: The caller puts here the arrays that a block returns in PyTorch.
+        skipped: Those pieces, by the names of their blocks.
     """
 
-    def __init__(self, model: GraphModel, weights: SlicedWeights, x: Any) -> None:
+    def __init__(
+        self,
+        model: GraphModel,
+        weights: SlicedWeights,
+        x: Any,
+        skipped: Iterable[Piece] = (),
+    ) -> None:
+        self.skipped = {piece.block: piece for piece in skipped}
         self._model, self._weights = model, weights
         self._graph = model.graphs["eval"]
         # `cut_pieces` cuts wherever the nodes' block changes. With these labels, each
@@ -88,8 +107,13 @@ class Comparison:
         """Runs the graph up to a block, and raises `ValueError` at a wrong one."""
         while self._spans and self._spans[0][0] != until:
             block, pieces = self._spans.popleft()
+            if repeat := self.skipped.get(block):
+                [position] = repeat.learned
+                self._values[repeat.writes[0]] = self._values[repeat.reads[position]]
             for piece in pieces:
-                self._values.update(zip(piece.writes, self._run(piece), strict=True))
+                if not repeat:
+                    results = self._run(piece)
+                    self._values.update(zip(piece.writes, results, strict=True))
                 self._num_readers.subtract(piece.reads)
                 live = (x for x in self._values.items() if self._num_readers[x[0]])
                 self._values = dict(live)

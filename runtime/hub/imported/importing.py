@@ -13,15 +13,19 @@ steps:
 The new folder is moved into place only if the logits agree.
 """
 
+import contextlib
 import importlib.util
+import math
 import os
 import re
 import tempfile
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import jax
+from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
 from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
@@ -32,20 +36,21 @@ from diamond.dsl.vocabulary.hub import imported
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, read_config
 from diamond.dsl.vocabulary.hub.names import HubModel
 from diamond.dsl.vocabulary.hub.quantization import find_format
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import SetupError, as_data_error, format_reason
 from diamond.runtime.hub.file_names import is_weights_file
 from diamond.runtime.hub.graphs.graph import GraphModel, describe_array, iter_refs
 from diamond.runtime.hub.graphs.graph_file import format_model
 from diamond.runtime.hub.graphs.interpreter import run_graph
 from diamond.runtime.hub.graphs.operators.attention import CAUSAL_ATTENTION
-from diamond.runtime.hub.graphs.pieces import describe_blocks, describe_cuts
+from diamond.runtime.hub.graphs.pieces import Piece, describe_blocks, describe_cuts
 from diamond.runtime.hub.imported import download
 from diamond.runtime.hub.imported.attention_masks import trace_with_built_in_attention
-from diamond.runtime.hub.imported.comparison import Comparison, list_repeated_weights
+from diamond.runtime.hub.imported.comparison import Comparison, list_repeats
 from diamond.runtime.hub.imported.folder import digest_model
 from diamond.runtime.hub.imported.layout import Layout
 from diamond.runtime.hub.imported.open import open_imported, read_graph
+from diamond.runtime.hub.imported.sliced_weights import SlicedWeights
 from diamond.runtime.hub.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
@@ -57,6 +62,10 @@ from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights import safetensors
 
 READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
+# Multiplying so many tokens by a weight takes about as long as reading it.
+SHORT_ROW = 32
+# A short row needs a trace of its own, which takes as long as so many multiplications.
+_LEAST_SAVING = 2**38
 
 
 def import_from_hub(model: HubModel, to: Path, log: LogFn, **sizes: int | None) -> str:
@@ -224,12 +233,59 @@ def _trace(model: Any, call: Any, x: Any, log: LogFn, *, packs: bool) -> GraphMo
     return replace(traced, has_built_in_layers=True)
 
 
+def _verify(
+    loaded: Any,
+    call: Any,
+    x: Any,
+    stored: GraphModel,
+    weights: SlicedWeights,
+    log: LogFn,
+    *,
+    packs: bool,
+) -> tuple[str, int]:
+    """Returns how far the logits differ from PyTorch's, and how many classes they have.
+
+    Raises:
+        ValueError: If the stored graph and weights are not those of the `loaded` model.
+    """
+    import torch
+
+    from diamond.runtime.hub.imported.weightless import keep_in_step, stream_weights
+
+    model = loaded.model
+
+    def compare(
+        graph: GraphModel, x: Any, skipped: Sequence[Piece] = ()
+    ) -> tuple[str, int]:
+        comparison = Comparison(graph, weights, x, skipped)
+        reading = stream_weights(model, loaded.weights, "comparing", log)
+        with reading, keep_in_step(model, comparison):
+            logits = call(torch.tensor(x)).numpy()
+            return comparison.finish(logits), logits.shape[-1]
+
+    repeats = list_repeats(stored) if x.ndim == 2 else []
+    shapes = (y for each in repeats for y, _ in stored.list_shapes(each.block).values())
+    if sum(map(math.prod, shapes)) * (x.size - SHORT_ROW) > _LEAST_SAVING:
+        # A model may refuse a short row in any way. The whole comparison then decides.
+        with contextlib.suppress(Exception):
+            short = x[:1, :SHORT_ROW]
+            # A graph takes only one length.
+            traced = _trace(model, call, short, no_log, packs=packs)
+            log(f"comparing all blocks with PyTorch on {short.size} tokens")
+            # Further threads would only spin while the next weights are read.
+            with threadpool_limits(1, "blas"):
+                compare(traced, short)
+            log(f"comparing each kind of block on {x.shape[1]:,} tokens")
+            return compare(stored, x, repeats)
+    log("comparing the graph with PyTorch")
+    return compare(stored, x)
+
+
 def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     """Writes and verifies the converted model, and returns a `data` block for it."""
     import torch
 
     from diamond.runtime.hub.imported.library_models import load_model
-    from diamond.runtime.hub.imported.weightless import keep_in_step, stream_weights
 
     find_format(read_config(view))  # This refuses an unknown quantization.
     # A fixed seed gives everyone who imports this model the same random weights in a
@@ -242,7 +298,8 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
         (to / name).rename(view / f"{name}.unused")
     log(f"tracing `{type(model).__name__}`")
-    traced = _trace(model, call, x, log, packs="packs" in entry.get("text", {}))
+    packs = "packs" in entry.get("text", {})
+    traced = _trace(model, call, x, log, packs=packs)
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
     if loaded.is_wrapper:
@@ -260,28 +317,17 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     download.write_weights(source, to, layout, own, log)
 
     stored = read_graph(to)
-    # Both sides must sample the same layers, and PyTorch's can do so only in these.
-    linear = {
-        f"{k}.weight" for k, x in model.named_modules() if type(x) is torch.nn.Linear
-    }
-    sampled = list_repeated_weights(stored).intersection(linear, loaded.weights.tensors)
-    originals = replace(loaded.weights, sampled=sampled)
-    weights = replace(originals, tensors=download.open_weights(to, verifies=False))
+    weights = replace(loaded.weights, tensors=download.open_weights(to, verifies=False))
     # A graph with dropout cannot be compared, but JAX must at least accept it.
     if traced.graphs["train"] is not traced.graphs["eval"]:
         shapes: Any = {name: spec.value for name, spec in stored.tensors.items()}
         for name, tensor in weights.tensors.items():
             shapes[name] = jax.ShapeDtypeStruct(tensor.shape, "float32")
         run_graph.eval_shape(stored.graphs["train"], [x], shapes, jax.random.key(0))
-    comparison = Comparison(stored, weights, x)
-    log("comparing the graph with PyTorch")
-    reading = stream_weights(model, originals, "comparing", log)
-    with reading, keep_in_step(model, comparison):
-        logits = call(torch.tensor(x)).numpy()
-        finding = comparison.finish(logits)
+    finding, classes = _verify(loaded, call, x, stored, weights, log, packs=packs)
 
     about["format"] = imported.LAYOUT_FORMAT if layout.tensors else imported.FORMAT
-    about.update(new=new, classes=logits.shape[-1], blocks=describe_blocks(stored))
+    about.update(new=new, classes=classes, blocks=describe_blocks(stored))
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(about | entry))
     opened = open_imported(Scheme("a", imported.Imported(".")), to)
     assert opened is not None

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
 from diamond.runtime.weights.lazy import Weights, release_pages
 
@@ -19,8 +18,6 @@ SLICED_OPERATORS = ("linear", "embedding", "expert_linear")
 # A weight with more values than this is *large*, and a slice has about as many.
 SLICE_VALUES = 2**22
 MAX_LOGITS = 2**24
-# Multiplying so many tokens by a weight takes about as long as reading it.
-SAMPLED_TOKENS = 32
 
 
 @dataclass(frozen=True)
@@ -30,14 +27,10 @@ class SlicedWeights:
     Attributes:
         tensors: The lazy tensors, by the graph's names.
         head: The name of a language model's output matrix.
-        sampled: The names of weights that multiply only `SAMPLED_TOKENS` tokens, which
-            are evenly spread. Each other token gets the result of the last one of those
-            before it.
     """
 
     tensors: Weights
     head: str | None = None
-    sampled: frozenset[str] = frozenset()
 
     def is_large(self, name: str) -> bool:
         """Returns whether a weight should be read in slices."""
@@ -58,18 +51,11 @@ class SlicedWeights:
             # One row of 2,048 tokens may have 2 GB of logits. The positions that remain
             # are evenly spread, and each keeps the whole vocabulary.
             x = x[..., :: math.ceil(x.size // inputs * outputs / MAX_LOGITS), :]
-        num_tokens = x.size // inputs
-        stride = math.ceil(num_tokens / SAMPLED_TOKENS) if weight in self.sampled else 1
-        rows = np.ascontiguousarray(x.reshape(-1, inputs)[::stride])
+        rows = x.reshape(-1, inputs)
         y = np.empty((len(rows), outputs), np.float32)
         count = math.ceil(SLICE_VALUES / inputs)
-        # With few rows, further threads would only spin while a slice is read.
-        with threadpool_limits(1 if stride > 1 else None, "blas"):
-            for start in range(0, outputs, count):
-                matrix = self.read(weight, start, count)
-                y[:, start : start + count] = (matrix @ rows.T).T
-        if stride > 1:
-            y = y.repeat(stride, 0)[:num_tokens]
+        for start in range(0, outputs, count):
+            y[:, start : start + count] = rows @ self.read(weight, start, count).T
         y = y.reshape(*x.shape[:-1], outputs)
         return y if bias is None else y + np.asarray(bias)
 

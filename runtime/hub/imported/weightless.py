@@ -138,6 +138,7 @@ def skip_head(model: Any) -> Iterator[None]:
 @contextlib.contextmanager
 def keep_in_step(model: Any, comparison: Comparison) -> Iterator[None]:
     """Runs the graph one block behind the model, while the body calls that once."""
+    latest = None
 
     def begin(name: str, *_: Any) -> None:
         comparison.advance(name)
@@ -146,6 +147,8 @@ def keep_in_step(model: Any, comparison: Comparison) -> Iterator[None]:
             selections.calls.clear()
 
     def end(name: str, _: Any, inputs: Any, outputs: Any) -> None:
+        nonlocal latest
+        latest = outputs
         tensors = filter(torch.is_tensor, tree_leaves(outputs))
         floats = (x for x in tensors if x.is_floating_point() and x.numel())
         # These are copies, since later code may change the originals in place.
@@ -156,4 +159,7 @@ def keep_in_step(model: Any, comparison: Comparison) -> Iterator[None]:
             block = model.get_submodule(name)
             on.push(block.register_forward_pre_hook(partial(begin, name)))
             on.push(block.register_forward_hook(partial(end, name)))
+            if name in comparison.skipped:
+                skip = mock.patch.object(block, "forward", lambda *_, **__: latest)
+                on.enter_context(skip)
         yield

@@ -13,7 +13,7 @@ from diamond.runtime.hub.imported.comparison import (
     Comparison,
     _attend,
     _attend_by_heads,
-    list_repeated_weights,
+    list_repeats,
 )
 from diamond.runtime.hub.imported.layout import Layout, Part, Recipe
 from diamond.runtime.hub.imported.sliced_weights import SlicedWeights
@@ -105,15 +105,15 @@ def test_slices_give_the_results_of_the_whole(small_slices, monkeypatch):
         assert np.allclose(found, expected, atol=1e-5)
 
 
-def test_only_the_first_block_of_each_kind_multiplies_all_tokens(monkeypatch):
+def test_only_the_first_block_of_each_kind_needs_to_run():
     model = make_model()
     model.graphs["eval"].nodes[7].args["bias"] = 1.0
-    repeated = list_repeated_weights(model)
-    assert TENSORS.keys() - repeated == {"layers.0.w", "layers.7.w"}
-    monkeypatch.setattr(sliced_weights, "SAMPLED_TOKENS", 3)
-    found = SlicedWeights(TENSORS, sampled=repeated).linear(X[:1], "layers.8.w")
-    expected = X[:1, [0, 0, 0, 3, 3, 3, 6]] @ TENSORS["layers.8.w"].T
-    assert np.allclose(found, expected, atol=1e-5)
+    # Block 1 is the first whose input depends on weights.
+    own = {name: TENSORS[name] for name in ("layers.0.w", "layers.1.w", "layers.7.w")}
+    comparison = Comparison(model, SlicedWeights(own), X, list_repeats(model))
+    assert len(comparison.skipped) == 57
+    first, second, third = own.values()
+    comparison.finish(X @ first.T @ second.T @ third.T + 1)
 
 
 def test_a_large_weight_is_never_widened_whole(monkeypatch):

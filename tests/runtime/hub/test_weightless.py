@@ -93,25 +93,28 @@ def test_a_wrong_block_is_named(monkeypatch, convert):
         convert("phi4_mini", 9)
 
 
-def test_repeats_are_not_tested_for_packing_but_a_wrong_weight_in_one_shows(
-    monkeypatch, convert
-):
+def test_repeats_get_only_a_short_row(monkeypatch, convert):
+    def linear(self, x, weight, bias=None, run=sliced_weights.SlicedWeights.linear):
+        if "down_proj" in weight:
+            lengths.setdefault(int(weight.split(".")[2]), set()).add(x.shape[1])
+        return run(self, x, weight, bias)
+
+    lengths = {}
+    monkeypatch.setattr(sliced_weights.SlicedWeights, "linear", linear)
+    monkeypatch.setattr(sliced_weights, "SLICE_VALUES", 500)
+    monkeypatch.setattr(importing, "_LEAST_SAVING", 0)
+    convert("qwen3_5", 67)
+    assert sorted(map(max, lengths.values())) == [32] * (len(lengths) - 2) + [67] * 2
+    assert len(lengths) > 2
+
+
+def test_a_wrong_weight_of_a_repeat_is_found(monkeypatch, convert):
     def spoil(*arguments, **options):
-        assert {x.split(".")[2] for x in multiplied} == {"0"}
         tensors = open_weights(*arguments, **options)
         return tensors | {name(2): tensors[name(1)]}
 
-    def linear(
-        self, x, weight, bias=None, original=sliced_weights.SlicedWeights.linear
-    ):
-        multiplied[weight] = weight in self.sampled
-        return original(self, x, weight, bias)
-
-    multiplied = {}
     name = "model.layers.{}.mlp.down_proj.weight".format
-    monkeypatch.setattr(sliced_weights.SlicedWeights, "linear", linear)
-    monkeypatch.setattr(sliced_weights, "SLICE_VALUES", 500)
+    monkeypatch.setattr(importing, "_LEAST_SAVING", 0)
     monkeypatch.setattr(importing.download, "open_weights", spoil)
     with pytest.raises(SetupError, match=r"block `model\.layers\.2` differs"):
         convert("phi4_mini", 67)
-    assert [multiplied[name(index)] for index in range(3)] == [False, True, True]
