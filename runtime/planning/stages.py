@@ -18,6 +18,7 @@ from diamond.compiler.islands.stages.cut import StagePart, cut_model, get_bottle
 from diamond.compiler.islands.stages.estimates import StageEstimate, StageEstimator
 from diamond.compiler.islands.stages.program import make_stage_scheme
 from diamond.compiler.passes import replan
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.run_passes import WholeModel
 from diamond.compiler.passes.trace_task import list_tensors
@@ -95,6 +96,7 @@ class StageTraces:
         self._sessions: dict[Hashable, Session] = {}
         self._parts: dict[Hashable, tuple[StagePart, ...]] = {}
         self._estimators: dict[Hashable, StageEstimator] = {}
+        self._updates: dict[Hashable, dict[Hashable, StageEstimate]] = {}
         self._layouts: dict[Hashable, list[StageEstimate]] = {}
         self._routed: dict[Hashable, list[StageEstimate]] = {}
         self._latest: dict[Hashable, HostedPipeline] = {}
@@ -154,11 +156,13 @@ class StageTraces:
         pipeline = replace(hosted.pipeline, blocks=(), compression=NoCompression())
         make_key = replan.make_message_key if counts_coding else replan.make_layout_key
         if (key := (make_key(hosted.join_stages()), pipeline)) not in self._estimators:
+            sharding = make_mesh_axes(hosted.join_stages()), counts_coding
             self._estimators[key] = StageEstimator(
                 task=session.task,
                 batch_shapes=session.step_shapes,
                 device=self._device,
                 counts_coding=counts_coding,
+                updates=self._updates.setdefault(sharding, {}),
             )
         return self._estimators[key].estimate(hosted, self._cut(hosted))
 

@@ -157,6 +157,9 @@ class StageEstimator:
         counts_memory: Whether to estimate any temporaries. The time needs none.
         devices: If given, the memory is compiled for these. They need not exist, and
             must suffice for one stage of every replica.
+        updates: Collects a traced stage for each kind of update. Estimators may share
+            it if their schemes differ only in microbatches and `remat`, on which no
+            update depends.
     """
 
     def __init__(
@@ -168,6 +171,7 @@ class StageEstimator:
         counts_coding: bool = True,
         counts_memory: bool = True,
         devices: Sequence[jax.Device] = (),
+        updates: dict[Hashable, StageEstimate] | None = None,
     ) -> None:
         if not devices:
             # Only the shapes count here, and a deep model's sampling is slow to trace.
@@ -179,6 +183,7 @@ class StageEstimator:
         self._counts_memory = counts_memory
         self._plans: dict[Hashable, StagePlan] = {}
         self._estimates: dict[Hashable, StageEstimate] = {}
+        self._updates = {} if updates is None else updates
         self._passes: dict[bool, StagePasses] = {}
         self._microbatches: Any = None
         self._cuts: dict[Hashable, Any] = {}
@@ -209,11 +214,14 @@ class StageEstimator:
         kind = traced.pipeline.compression, place, frozenset(tensors.items())
         if kind not in self._estimates:
             tracer = self._make_tracer(traced, part, own, plan)
+            update = hosted.scheme.replicas, part.paths, part.borrowed
             estimate = tracer.estimate(
                 is_on_cpu=self._device is None,
                 counts_coding=self._counts_coding,
                 counts_memory=self._counts_memory,
+                like=self._updates.get(update),
             )
+            self._updates[update] = estimate
             estimate = tracer.compile(estimate) if self._devices else estimate
             shared = count_shared_bytes(hosted, plan, tracer.passes, parts, stage)
             self._estimates[kind] = estimate._replace(shared=shared)
@@ -335,11 +343,24 @@ class _StageTracer:
         self._busiest = max(list_step_variants(context.plan), key=len)
 
     def estimate(
-        self, *, is_on_cpu: bool, counts_coding: bool, counts_memory: bool
+        self,
+        is_on_cpu: bool,
+        counts_coding: bool,
+        *,
+        counts_memory: bool = True,
+        like: StageEstimate | None = None,
     ) -> StageEstimate:
-        """Returns the stage's estimate, without its messages and `shared` bytes."""
+        """Returns the stage's estimate, without its messages and `shared` bytes.
+
+        `like` is a stage with the same update, which is then not traced again.
+        """
         plan, programs, temporaries = self._context.plan, {}, {}
-        calls = self._passes | {"update": self._join_update(frozenset())}
+        calls = dict(self._passes)
+        if like is None:
+            calls["update"] = self._join_update(frozenset())
+        else:
+            programs["update"] = like.programs["update"]
+            temporaries["update"] = like.temporaries["update"]
         # A single device has nobody to exchange with.
         is_alone = plan.num_devices == 1
         counts_coding &= not is_alone

@@ -95,6 +95,8 @@ def test_open_settings_of_a_pipeline_take_one_trace_if_the_guess_wins():
     search, best, _ = plan(text)
     assert best.hosted.pipeline.microbatches == 8 and not best.scaled_at
     assert search.pricer.stages.num_traced == 1
+    other = search.pricer.price({**best.values, f"{SITE}.compression": "none"})
+    assert other.stages[0].programs["update"] is best.stages[0].programs["update"]
 
 
 def test_expert_is_tried_only_for_a_mixture():
