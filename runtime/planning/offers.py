@@ -151,7 +151,9 @@ def _iter_attempts(
     is_divided = crosses_hosts(axis) and axis.size > 1 and not axis.holds_replicas
     size = NF4_BYTES * best.num_parameters
     if "nf4" not in changes:  # The base is in four bits already, so its size is known.
-        size = sum(bounds.count_parameter_bytes(best))
+        # Gradients and the optimizer's state often decide, and a search takes minutes.
+        state = bounds.count_least_bytes(replace(best.scheme, parallelism=()), best)
+        size = max(state, sum(bounds.count_parameter_bytes(best)))
     if is_divided and size < room:
         layout = [
             f"parallelism.{axis.name}=replicas",

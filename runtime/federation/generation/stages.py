@@ -196,7 +196,7 @@ class PlainStageDecoder(StageDecoder):
 
         shapes = trace_model(task)
         if self._has_unlike_blocks:
-            return SlicedFunction(compute_logits, shapes, task, "none")
+            return SlicedFunction(compute_logits, shapes, task, remat=None)
         scheme = self._session.scheme
         return StageFunction(compute_logits, shapes, scheme, task.block_use.path)
 
