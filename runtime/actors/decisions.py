@@ -124,7 +124,7 @@ class Decisions:
         A state is saved first, so a loss may have cut its evaluation short.
         """
         is_due = self.controller.find_due(step - 1, step).evaluates
-        is_missing = is_due and step not in self.controller.evaluations
+        is_missing = is_due and self.controller.lacks_evaluation(step)
         return is_missing if step else self._owes_start
 
     def must_return(self, report: Measured | NonFinite, step: int) -> bool:

@@ -148,6 +148,7 @@ class Journal(contextlib.ExitStack):
             saved_steps=saved,
             skipped=SkippedBatches.from_meta(meta),
             converged_step=log.converged_step,
+            restart_step=log.restart_step,
         )
 
     def log_event(self, event: str, **fields: Any) -> None:

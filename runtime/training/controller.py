@@ -35,6 +35,7 @@ class RunController:
         skipped: The batches that the run has skipped so far.
         converged_step: The step at which a statistical model, such as a regression, has
             converged, if it has.
+        restart_step: The step at which the loss or the data has last changed, if any.
 
     Example:
         >>> from diamond.dsl.vocabulary.evaluation import Best, Patience
@@ -56,7 +57,9 @@ class RunController:
         saved_steps: Iterable[int] = (),
         skipped: SkippedBatches | None = None,
         converged_step: int | None = None,
+        restart_step: int | None = None,
     ) -> None:
+        self.restart_step = restart_step
         self.converged_step = converged_step
         self.schedule = schedule
         self.evaluations = dict(evaluations or {})
@@ -95,6 +98,11 @@ class RunController:
             saves=crosses_multiple(before, after, self.schedule.checkpoint_every)
             or crosses_multiple(before, after, self.schedule.archive_every),
         )
+
+    def lacks_evaluation(self, step: int) -> bool:
+        """Returns whether an evaluation that is due at `step` has yet to be made."""
+        # A model that has not trained on the new loss or data must not win `keep`.
+        return step not in self.evaluations and step != self.restart_step
 
     def record_evaluation(self, step: int, metrics: LoggedMetrics) -> bool:
         """Records held-out metrics, and returns whether `keep` wants this state."""

@@ -76,6 +76,7 @@ class MetricsLog:
     Attributes:
         last_loss: The most recently logged training loss, or None.
         evaluations: The held-out metrics that can be compared, keyed by step.
+        restart_step: The step at which the loss or the data has last changed, or None.
         sent_bytes: Cumulative bytes per mesh axis, as of the last training record.
 
     Raises:
@@ -121,6 +122,7 @@ class MetricsLog:
         """Truncates the log at a step, reloads the totals and returns its seconds."""
         path, seconds = self._path, 0.0
         self._num_counted_steps = 0
+        self.restart_step: int | None = None
         self.sent_bytes = Counter[str]()
         self.last_loss: float | None = None
         self.evaluations: dict[int, dict[str, float | None]] = {}
@@ -154,6 +156,7 @@ class MetricsLog:
         self.last_loss = record.get("loss", self.last_loss)
         if record.get(RESTARTS_COMPARISON):
             self.evaluations = {}
+            self.restart_step = record["step"]
         self.evaluations |= extract_evaluations([record])
 
     def __enter__(self) -> "MetricsLog":
@@ -184,6 +187,7 @@ class MetricsLog:
         self.last_loss = record.get("loss", self.last_loss)
         if record.get(RESTARTS_COMPARISON):
             self.evaluations = {}
+            self.restart_step = record["step"]
         numbers = flatten_numbers(record)
         del numbers["step"]
         if self._callback and numbers:

@@ -8,12 +8,17 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.dsl.load import load_text
+from diamond.runtime.actors.decisions import Decisions
+from diamond.runtime.actors.journal import Journal
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.data.place import BatchSize, Place
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.stages.new_data import begin_epoch_at, report_new_data
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.metrics import RESTARTS_COMPARISON
 from tests.helpers.model_folders import write_chat_project, write_folder
 from tests.helpers.peft_folders import write_peft_folder
 from tests.helpers.studies import PATIENCE, Consortium
@@ -44,14 +49,14 @@ def give_chats(group, count):
 @pytest.mark.slow
 def test_a_finished_run_counts_its_epochs_anew_on_other_chats(tmp_path, monkeypatch):
     # The worst loss counts as the best, so the first round's would win a comparison.
-    train = "adapt = lora(rank = 1); steps = 1 epoch; evaluate = 2"
+    train = "adapt = lora(rank = 1); steps = 1 epoch; evaluate = 3"
     group = open_group(tmp_path, monkeypatch, f"{train}; keep = best(better = higher)")
     give_chats(group, 10)
     assert group.train().steps == 3
     give_chats(group, 15)
     result = group.train(may_change=True)
-    assert (result.steps, result.best_step) == (8, 4)
-    assert read_run(group.run_dir).step == 4
+    assert (result.steps, result.best_step) == (8, 6)
+    assert read_run(group.run_dir).step == 6
     assert group.coordinator.count("other data for 5 steps, up to step 8")
     assert group.coordinator.count("hold out some that it has trained on")
     assert all("changed since this site last agreed" in x for x in group.shown[-2:])
@@ -106,6 +111,25 @@ def test_a_site_with_other_adapters_is_refused(tmp_path, monkeypatch):
     group.start_sites(sites=[1])
     with pytest.raises(SetupError, match="differs from the adapters that the run"):
         group.serve()
+
+
+def test_the_last_step_on_the_old_data_is_not_evaluated_on_the_new(tmp_path):
+    scheme, _ = load_text(
+        "model mlp { width = 8 }; data digits { batch = 8 }; mesh { site = 2 }\n"
+        "replicas over site {}; train { steps = 9; evaluate = 3; keep = best }"
+    )
+
+    def list_made_up(journal):
+        decisions = Decisions(journal.make_controller([3, 6], {}), num_shards=1)
+        plan = partial(decisions.plan, makes_up_evaluation=True)
+        return [step for step in (3, 6) if plan(step, step).evaluates]
+
+    open_journal = partial(Journal, RunDirectory(tmp_path), scheme, 8, mock.Mock())
+    with open_journal(resume_step=3) as journal:
+        journal.metrics_log.write({"step": 3, "changed": [], RESTARTS_COMPARISON: True})
+        assert list_made_up(journal) == [6]
+    with open_journal(resume_step=6) as journal:
+        assert list_made_up(journal) == [6]
 
 
 def test_the_first_epoch_of_other_data_has_each_row_once():
