@@ -55,6 +55,9 @@ from diamond.runtime.storage.run_layout import RunDirectory
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
+# If the sites cannot answer, no more than this is downloaded to answer without them. A
+# larger base takes hours, and was divided among the sites because it fits no machine.
+MAX_UNASKED_BYTES = 4 * 2**30
 
 
 class _TextFormat(NamedTuple):
@@ -205,10 +208,12 @@ def _open_model(
     try:
         offer = served.read_offer(run_dir)
     except served.UnavailableError as unavailable:
-        # This comes first, since loading may begin with a download of the whole base.
+        # This comes first, since loading may begin with a download of the base.
         note(f"{unavailable}; trying this machine alone")
         try:
-            return _load_model(run_dir, uses_adapters, note)
+            return _load_model(
+                run_dir, uses_adapters, note, max_download=MAX_UNASKED_BYTES
+            )
         except (DataError, RunError, SetupError) as error:
             error.args = (f"{error}; {unavailable}",)
             raise
@@ -234,10 +239,10 @@ def _open_model(
 
 @explain_full_device()
 def _load_model(
-    run_dir: Path, uses_adapters: bool, note: LogFn
+    run_dir: Path, uses_adapters: bool, note: LogFn, max_download: int | None = None
 ) -> tuple[TrainedRun, Decoder, _TextFormat]:
     """Puts the model of a run's checkpoint on this machine's device."""
-    run = read_run(run_dir, defers=True, note=note)
+    run = read_run(run_dir, defers=True, max_download=max_download, note=note)
     config, files, length = run.scheme.model, {}, 0
     with _naming_run(run):
         if folder := find_folder(config, run.directory, is_run=True):

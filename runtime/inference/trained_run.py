@@ -17,6 +17,7 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
 from diamond.dsl.syntax.printer import format_term
@@ -30,7 +31,12 @@ from diamond.runtime.checkpoints.identity import PACKINGS, read_saved_scheme
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import resume_precision
-from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    SetupError,
+    format_reason,
+)
 from diamond.runtime.hub.front_ends import (
     convert_for_inference,
     is_torch_module,
@@ -58,6 +64,7 @@ from diamond.runtime.storage.run_layout import (
     MAX_INPUTS_BYTES,
     STAGE,
     RunDirectory,
+    format_step_name,
     split_checkpoint,
 )
 from diamond.runtime.storage.sites import explain_no_checkpoint, list_archived_at_sites
@@ -127,6 +134,7 @@ def read_run(
     allows_ensemble: bool = False,
     needs_base: bool = True,
     defers: bool = False,
+    max_download: int | None = None,
     note: LogFn = no_log,
 ) -> TrainedRun:
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
@@ -139,7 +147,7 @@ def read_run(
 
     A checkpoint of served stages may omit the frozen pretrained parameters. With
     `needs_base`, they are read from the pretrained model's folder. `note` is told if
-    they have to be fetched from the Hub first.
+    they have to be fetched from the Hub first, which may take `max_download` bytes.
 
     With `defers`, the tensors of a network are `Deferred`, apart from its adapters.
 
@@ -195,9 +203,16 @@ def read_run(
         reader.verify(step)
     tensors, *others = (open_weights(reader, step, member) for member in members)
     if needs_base and OMITTED in meta:
-        tensors |= Omitted(**meta[OMITTED]).open(
-            scheme, run_dir, meta.get(PACKINGS, {}), note
-        )
+        omitted = Omitted(**meta[OMITTED])
+        if (
+            max_download is not None
+            and (size := omitted.count_download(scheme, run_dir, note)) > max_download
+        ):
+            raise DataError(
+                f"this machine would download {format_bytes(size)} of weights: to do "
+                f"so, name {run.checkpoints / format_step_name(step)} as the run"
+            )
+        tensors |= omitted.open(scheme, run_dir, meta.get(PACKINGS, {}), note)
     # Adapters are read at once, since a live run may soon delete their checkpoint. It
     # keeps its frozen parameters.
     defers &= find_regime(scheme.model).has_gradients

@@ -21,6 +21,7 @@ from diamond.runtime.federation.stages.saved_arrays import (
     count_packed_bytes,
 )
 from diamond.runtime.federation.stages.spec import PipelineSpec
+from diamond.runtime.storage.sites import FIRST_STEP
 
 _TOPICS = {
     BATCH: "the tokens of the batch, or whatever else its examples consist of",
@@ -77,7 +78,7 @@ def list_stage_disclosures(spec: PipelineSpec, site: int) -> list[str]:
     start, in_step, in_evaluation = (
         _count_messages(spec, messages, site) for messages in spec.message_schedule
     )
-    num_evaluations = sum(map(spec.is_evaluated, range(spec.num_steps + 1)))
+    num_evaluations = _count_evaluations(spec)
     replica, stage = spec.grid.locate(site)
     model = count_bytes(list(spec.list_model(stage).trained.values()))
     if exchanged := spec.get_exchanges(stage).sent_bytes:
@@ -104,7 +105,7 @@ def list_stage_disclosures(spec: PipelineSpec, site: int) -> list[str]:
     inputs = f", with {name_inputs(spec)}" if is_first else ""
     sections = {
         "whenever training starts": once + _format_sizes(start),
-        f"in each of up to {format_count(spec.num_steps, 'step')}": steps,
+        f"in each of up to {describe_steps(spec)}": steps,
         f"in each evaluation, {format_count(num_evaluations, 'time')}": evaluations,
         "at the end": [
             f"the trained parameters of this stage: {format_bytes(model)}{inputs}"
@@ -121,7 +122,7 @@ def list_stage_disclosures(spec: PipelineSpec, site: int) -> list[str]:
 
 
 def count_sent_bytes(spec: PipelineSpec, site: int) -> int:
-    """Returns what a site sends in the whole run, without headers and copies."""
+    """Returns what a site sends in all of `list_steps`, without headers and copies."""
     start, in_step, in_evaluation = (
         _count_messages(spec, messages, site).total()
         for messages in spec.message_schedule
@@ -129,9 +130,28 @@ def count_sent_bytes(spec: PipelineSpec, site: int) -> int:
     stage = spec.grid.locate(site).stage
     if exchanged := spec.get_exchanges(stage).sent_bytes:
         in_step += math.ceil(exchanged / spec.num_steps)
-    num_evaluations = sum(map(spec.is_evaluated, range(spec.num_steps + 1)))
+    steps = len(list_steps(spec)) * in_step
+    evaluations = _count_evaluations(spec) * in_evaluation
     model = count_bytes(list(spec.list_model(stage).trained.values()))
-    return start + spec.num_steps * in_step + num_evaluations * in_evaluation + model
+    return start + steps + evaluations + model
+
+
+def list_steps(spec: PipelineSpec) -> range:
+    """Returns the steps on the run's present data, to which a site has to agree."""
+    return range(spec.description.get(FIRST_STEP, 0), spec.num_steps)
+
+
+def describe_steps(spec: PipelineSpec) -> str:
+    """Returns the result of `list_steps` as text for the user."""
+    steps = list_steps(spec)
+    text = format_count(len(steps), "step")
+    return f"{text} on other data, after step {steps.start:,}" if steps.start else text
+
+
+def _count_evaluations(spec: PipelineSpec) -> int:
+    steps = list_steps(spec)
+    has_initial = steps.start == 0 and spec.is_evaluated(0)
+    return has_initial + sum(spec.is_evaluated(step + 1) for step in steps)
 
 
 def count_copy_bytes(spec: PipelineSpec, site: int) -> int:

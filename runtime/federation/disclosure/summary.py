@@ -23,6 +23,8 @@ from diamond.runtime.federation.disclosure.stages import (
     DIRECT,
     count_copy_bytes,
     count_sent_bytes,
+    describe_steps,
+    list_steps,
 )
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.adapters import list_adapters, shares_adapters
@@ -153,17 +155,23 @@ def _describe_upload(
     size = count_copy_bytes(spec, site)
     if whole_run:
         _, period = whole_run.copies
-        if period and (count := whole_run.run.seconds / period) < math.inf:
+        if period and (count := _count_seconds(spec, whole_run) / period) < math.inf:
             total = format_bytes(training + size * math.ceil(count))
             return f"{text}, or {total} with all copies of checkpoints"
     return f"{text}, and {format_bytes(size)} for each copy of a checkpoint"
 
 
 def _describe_time(spec: PipelineSpec, whole_run: WholeRun | None) -> str:
-    steps = format_count(spec.num_steps, "step")
+    steps = describe_steps(spec)
     if whole_run is None or math.isinf(whole_run.run.seconds):
         return f"{steps}; the first few will show how long they take"
-    text = f"about {format_seconds(whole_run.run.seconds)} for {steps}"
+    text = f"about {format_seconds(_count_seconds(spec, whole_run))} for {steps}"
     if spec.job.hosted.scheme.accelerator:
         return f"{text}, on the planned cards and links"
     return f"{text}, if all are as fast as this machine"
+
+
+def _count_seconds(spec: PipelineSpec, whole_run: WholeRun) -> float:
+    """Returns the time of the steps on the present data, and of the run's end."""
+    share = len(list_steps(spec)) / spec.num_steps
+    return share * whole_run.to_the_loss.seconds + whole_run.parts["end"]

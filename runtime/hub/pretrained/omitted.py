@@ -81,6 +81,15 @@ class Omitted(NamedTuple):
             opened[name] = defer_mapped(tensor, dtype)
         return opened
 
+    def count_download(self, scheme: Scheme, run_dir: Path, note: NoteFn) -> int:
+        """Returns the bytes of weights that `open` would fetch from the Hub."""
+        if not find_hub_model(scheme):
+            return 0
+        root = self._choose_root(scheme, run_dir)
+        fetch_base(scheme, root, note, needs_weights=False)
+        shards = Shards(scheme, root)
+        return shards.count_download(shards.by_parameter.keys() - self.digests)
+
     def _fetch(self, scheme: Scheme, root: Path, note: NoteFn) -> None:
         """Fetches only those files of weights that have an omitted parameter."""
         fetch_base(scheme, root, note, needs_weights=False)

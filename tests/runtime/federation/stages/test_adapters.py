@@ -9,14 +9,21 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.cli.next_steps import print_next_steps
+from diamond.runtime.failures import DataError
 from diamond.runtime.federation.copies.adapters import AdapterStore
+from diamond.runtime.federation.disclosure.stages import (
+    count_sent_bytes,
+    list_stage_disclosures,
+)
 from diamond.runtime.federation.disclosure.summary import summarize_stage
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages.adapters import list_adapters
 from diamond.runtime.hub.pretrained.pins import read_pin
+from diamond.runtime.inference import sample
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import STAGE
+from diamond.runtime.storage.sites import FIRST_STEP
 from tests.helpers.model_folders import split_weights, write_chat_project
 from tests.helpers.stand_in_hub import serve_hub
 from tests.helpers.studies import Consortium
@@ -62,7 +69,14 @@ def test_a_friend_exports_what_the_coordinator_does(tmp_path, monkeypatch, capsy
         files = compare_exports("a.gguf", adapter=True)
         assert files["a.gguf.jinja"].decode() == template
         compare_exports("peft", adapter=True)
+        monkeypatch.setattr(sample, "MAX_UNASKED_BYTES", 100)
+        for run_dir in (group.run_dir, group.site_dir(1)):
+            with pytest.raises(DataError, match=r"would download .* --stay") as refusal:
+                diamond.sample(run_dir, "sky", 1)
         assert not hub.downloads
+        checkpoint = group.site_dir(1) / "final-model/checkpoints/step-00000002"
+        assert str(checkpoint) in str(refusal.value)
+        assert diamond.sample(checkpoint, "sky", 1).startswith("sky")
         compare_exports("tuned")
         compare_exports("tuned", merge_into="original")
     assert summarize_audit(group.site_dir(1))["sent"]["send model"]["messages"] == 1
@@ -126,3 +140,12 @@ def test_a_site_refuses_what_the_scheme_has_not_trained(spec):
 def test_the_consent_names_the_adapters(spec):
     text = summarize_stage(spec, 1, "example.org:1", ())
     assert "every site gets all adapters at the end: 1.56 KiB" in text
+
+
+def test_the_consent_to_other_data_counts_only_its_steps(spec, monkeypatch):
+    both_rounds = count_sent_bytes(spec, 1)
+    monkeypatch.setitem(spec.description, FIRST_STEP, 1)
+    assert count_sent_bytes(spec, 1) < both_rounds
+    steps = "1 step on other data, after step 1"
+    assert f"in each of up to {steps}:" in list_stage_disclosures(spec, 1)
+    assert steps in " ".join(summarize_stage(spec, 1, "example.org:1", ()).split())
