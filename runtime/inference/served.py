@@ -120,7 +120,7 @@ class ServedDecoder(Decoder):
     ) -> None:
         self.num_positions = num_positions
         self._run_dir = run_dir
-        self._uses_adapters = uses_adapters
+        self._uses_adapters = bool(uses_adapters)  # A site would refuse 0, and exit.
         self._note = note
         self._connection: socket.socket | None = None
 

@@ -21,6 +21,7 @@ from diamond.runtime.storage.run_layout import format_step_name
 from tests.helpers.causal_graphs import write_causal_project
 from tests.helpers.chats import make_turns
 from tests.helpers.model_folders import write_chat_project
+from tests.helpers.peft_folders import write_peft_folder
 from tests.helpers.stages import write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, kill
 
@@ -143,7 +144,9 @@ def test_a_finished_run_is_served_again_for_a_chat(tmp_path, monkeypatch):
     def write(root):
         layout = "mesh { s = 2 }; parallelism { pipeline(microbatches = 1) over s }"
         write_chat_project(root, layout)
-        changes = ["precision=bf16", "adapt.base=nf4", "optimizer=adam(lr = 0.03)"]
+        write_peft_folder(root / "peft")
+        lora = 'rank = 7, base = nf4, start = "peft", tokens = [6, 2], dropout = 0.25'
+        changes = ["precision=bf16", f"adapt=lora({lora})", "optimizer=adam(lr = 0.03)"]
         overrides = [f"train.{x}" for x in (*changes, "steps=20")]
         return str(diamond.load(root / "chat.diamond", overrides))
 
@@ -151,7 +154,7 @@ def test_a_finished_run_is_served_again_for_a_chat(tmp_path, monkeypatch):
         ask = partial(diamond.sample, run, tokens=7, temperature=0)
         return [
             ask("red rose", chat=True),
-            ask("red rose", chat=True, adapter=False),
+            ask("red rose", chat=True, adapter=0),
             ask(make_turns("red", "sky", "blue"), temperature=3),
         ]
 
