@@ -61,7 +61,9 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
         commands["generate text"] = f"sample {run}"
     has_base = scheme.train.pretrained or get_folder(scheme.model)
     if commands and has_base and scheme.train.adapt:
-        commands["share its adapters"] = f"export {run} --adapter --to adapter"
+        is_taken = Path(scheme.train.adapt.start or "") == Path("adapter")
+        folder = "new-adapter" if is_taken else "adapter"
+        commands["share its adapters"] = f"export {run} --adapter --to {folder}"
         if _suits_gguf(scheme):
             commands["use llama.cpp"] = f"export {run} --adapter --to adapter.gguf"
         commands["merge them"] = f"export {run} --to tuned"

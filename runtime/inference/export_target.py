@@ -16,6 +16,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, LAYOUT_FILE, get_folder
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
@@ -51,6 +52,13 @@ def check_spares_base(run: TrainedRun, to: Path) -> None:
     # A download may be an earlier export itself, which could otherwise be replaced.
     if to.resolve().name == DOWNLOAD_FOLDER and (to / ".." / LAYOUT_FILE).exists():
         raise SetupError(f"{to} belongs to an imported model: choose another name")
+    if start := get_adapter_folder(run.scheme):
+        folders = {(root / start).resolve() for root in _list_usual_roots(run)}
+        if to.resolve() in folders and (to / ADAPTER_FILE).exists():
+            raise SetupError(
+                f"{to} has the adapters that `{run.scheme.name}` started from: choose "
+                "another name"
+            )
     name = run.scheme.train.pretrained
     if name is None:
         return

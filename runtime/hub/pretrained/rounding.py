@@ -7,11 +7,14 @@ than it changes ordinary ones.
 """
 
 import math
+import statistics
 from collections.abc import Mapping
+from typing import Any
 
 import ml_dtypes
 import numpy as np
 from flax.nnx.traversals import flatten_mapping
+from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
 from diamond.compiler.step.task import Params, Task
@@ -25,6 +28,9 @@ SAMPLE_VALUES = 4096
 MIN_VALUES = 256
 # Below this share of the usual error, rounding removes about half of an update or more.
 MAX_ERROR_RATIO = 0.7
+# The median of this many kernels varies so little that it can show a loss of a sixth.
+MIN_KERNELS = 8
+MAX_MEDIAN_RATIO = 0.9
 
 
 def add_rounding_check(
@@ -48,18 +54,20 @@ def add_rounding_check(
     }
     if not unchecked or (load_weights := task.load_weights) is None:
         return task
+    detector = TuningDetector()
 
     def load_and_check(initial: Params) -> Params:
         params = load_weights(initial)
         paths = flatten_mapping(params)
-        for name, packing in list(unchecked.items()):
-            if slots[name].path in paths and is_near_levels(tensors[name], packing):
+        for name in [x for x in unchecked if slots[x].path in paths]:
+            packing = unchecked.pop(name)
+            if detector.add(tensors[name], packing):
                 unchecked.clear()
                 warning = (
                     f"`{source}` seems to have a tuning that was merged into weights "
-                    f"in {packing.format}, and `base = {packing.format}` rounds much "
-                    "of it away: go on from its adapters with `lora(start = ...)`, or "
-                    "export it again with `--merge-into original`"
+                    f"in {packing.format}, and `base = {packing.format}` rounds some "
+                    "or all of it away: go on from its adapters with `lora(start = "
+                    "...)`, or export it again with `--merge-into original`"
                 )
                 note(as_warning(warning))
                 break
@@ -68,8 +76,26 @@ def add_rounding_check(
     return task._replace(load_weights=load_and_check)
 
 
-def is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
-    """Returns whether a kernel lies close to a format's levels, but not on them."""
+class TuningDetector:
+    """Tells from a model's kernels whether they lie close to a format's levels."""
+
+    def __init__(self) -> None:
+        self._ratios: list[float] = []
+
+    def add(self, tensor: LazyTensor, packing: Packing) -> bool:
+        """Returns whether this kernel does, or most of those so far."""
+        values = _read_sample(tensor, packing)
+        if (ratio := _compare_errors(values, packing)) is None:
+            return False
+        if values.size >= SAMPLE_VALUES:
+            self._ratios.append(ratio)
+        return ratio < MAX_ERROR_RATIO or (
+            len(self._ratios) >= MIN_KERNELS
+            and statistics.median(self._ratios) < MAX_MEDIAN_RATIO
+        )
+
+
+def _read_sample(tensor: LazyTensor, packing: Packing) -> NDArray[Any]:
     rank = len(tensor.shape)
     dims = packing.order_dims(rank)
     *outer, inner = dims[: -packing.input_dims]
@@ -77,11 +103,16 @@ def is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
     region = [slice(1) if dim in outer else slice(None) for dim in range(rank)]
     row_length = math.prod(tensor.shape[x] for x in dims[-packing.input_dims :])
     region[inner] = slice(math.ceil(SAMPLE_VALUES / row_length))
-    stored = np.asarray(tensor[tuple(region)])
-    values = stored.astype(np.float32)
+    sample = np.array(tensor[tuple(region)])
     release_pages(tensor)
+    return sample
+
+
+def _compare_errors(stored: NDArray[Any], packing: Packing) -> float | None:
+    """Returns the error of rounding over the usual one, or None if it says nothing."""
+    values = stored.astype(np.float32)
     if values.size < MIN_VALUES or not (values.any() and np.isfinite(values).all()):
-        return False
+        return None
     noise = np.random.default_rng(0).uniform(0.8, 1.2, values.shape).astype(np.float32)
     # Squared errors would depend on the luck of a few outliers.
     error, usual_error = (
@@ -90,4 +121,4 @@ def is_near_levels(tensor: LazyTensor, packing: Packing) -> bool:
     )
     # Decoded weights without any tuning miss their levels too, by their own rounding.
     own_error = max(float(ml_dtypes.finfo(stored.dtype).eps) / 3, 1e-6)
-    return bool(own_error < error < MAX_ERROR_RATIO * usual_error)
+    return float(error / usual_error) if min(error, usual_error) > own_error else None

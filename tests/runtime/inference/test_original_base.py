@@ -13,9 +13,12 @@ import diamond
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.cli.next_steps import describe_next_steps
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.hub.pretrained.rounding import is_near_levels
+from diamond.runtime.hub.pretrained.rounding import TuningDetector
+from diamond.runtime.inference import export_target
 from diamond.runtime.inference.export import export_weights
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.weights.safetensors import read_tensors
 from tests.helpers.model_folders import damage_tensor, write_chat_project
 
@@ -75,6 +78,16 @@ def test_only_the_weights_that_the_run_began_with_are_used(project, tmp_path):
         diamond.export(root / "run", root / "a", adapter=True, merge_into="original")
 
 
+def test_an_export_spares_the_adapters_that_its_run_started_from(project):
+    root, scheme = project
+    diamond.export(root / "run", root / "adapter", adapter=True)
+    second, _ = load_text(str(scheme), overrides=['train.adapt.start="adapter"'])
+    run = read_run(root / "run")._replace(scheme=second)
+    with pytest.raises(SetupError, match=r"has the adapters that .* started from"):
+        export_target.check_spares_base(run, root / "adapter")
+    assert "--to new-adapter" in str(describe_next_steps(second, root / "run"))
+
+
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_warning_comes_if_an_update_is_lost(name):
     packing = Packing(name, dim=-2, block=32)
@@ -83,18 +96,21 @@ def test_the_warning_comes_if_an_update_is_lost(name):
         return packing.unpack(packing.pack(kernel))
 
     def warns(kernel):
-        return is_near_levels(kernel, packing)
+        detector = TuningDetector()
+        return any(detector.add(part, packing) for part in np.hsplit(kernel, 9))
 
     def measure_surviving(base, update):
         change = round_values(base + update) - round_values(base)
         return np.vdot(change, update) / np.vdot(update, update)
 
-    original, noise = np.random.default_rng(0).normal(size=(2, 576, 67)).astype("f")
+    original, noise = np.random.default_rng(0).normal(size=(2, 576, 81)).astype("f")
     rounded = round_values(original)
     error = np.std(rounded - original)
     small = noise * error / 10
+    medium = noise * error * 1.1
     large = noise * error * 3
     assert measure_surviving(rounded, small) < 0.5 and warns(rounded + small)
+    assert 0.7 < measure_surviving(rounded, medium) < 0.9 and warns(rounded + medium)
     assert measure_surviving(original, small) > 0.9 and not warns(original + small)
     assert measure_surviving(rounded, large) > 0.9 and not warns(rounded + large)
     assert not warns(rounded) and not warns(rounded.astype(ml_dtypes.bfloat16))
