@@ -537,6 +537,7 @@ def _train(
                 # The sites lack the latest checkpoint, so a change counts from earlier.
                 start = replace(start, step=fields["step"])
                 start.log_changes(journal.metrics_log)
+                controller.restart_step = journal.metrics_log.restart_step
             if event in ("begun", "joined"):
                 sites = fields.get("places") or [fields["place"]]
                 for change in record.date_changes(sites, fields["step"]):
