@@ -19,6 +19,7 @@ from diamond.runtime.federation.disclosure.summary import summarize_stage
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages.adapters import list_adapters
+from diamond.runtime.hub.pretrained.fetching import fetch_base
 from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.inference import sample
 from diamond.runtime.inference.trained_run import read_run
@@ -69,14 +70,7 @@ def test_a_friend_exports_what_the_coordinator_does(tmp_path, monkeypatch, capsy
         files = compare_exports("a.gguf", adapter=True)
         assert files["a.gguf.jinja"].decode() == template
         compare_exports("peft", adapter=True)
-        monkeypatch.setattr(sample, "MAX_UNASKED_BYTES", 100)
-        for run_dir in (group.run_dir, group.site_dir(1)):
-            with pytest.raises(DataError, match=r"would download .* --stay") as refusal:
-                diamond.sample(run_dir, "sky", 1)
         assert not hub.downloads
-        checkpoint = group.site_dir(1) / "final-model/checkpoints/step-00000002"
-        assert str(checkpoint) in str(refusal.value)
-        assert diamond.sample(checkpoint, "sky", 1).startswith("sky")
         compare_exports("tuned")
         compare_exports("tuned", merge_into="original")
     assert summarize_audit(group.site_dir(1))["sent"]["send model"]["messages"] == 1
@@ -149,3 +143,24 @@ def test_the_consent_to_other_data_counts_only_its_steps(spec, monkeypatch):
     steps = "1 step on other data, after step 1"
     assert f"in each of up to {steps}:" in list_stage_disclosures(spec, 1)
     assert steps in " ".join(summarize_stage(spec, 1, "example.org:1", ()).split())
+
+
+def test_sample_downloads_a_large_base_only_if_asked(tmp_path, monkeypatch):
+    root = tmp_path / "project"
+    text = str(write_scheme(root))
+    monkeypatch.setattr(sample, "MAX_UNASKED_BYTES", 100)
+    with serve_hub(monkeypatch, tmp_path / "cache") as hub:
+        model = hub.publish("owner/model", root / "base")
+        scheme, _ = load_text(text, overrides=[f'train.pretrained="{model}"'])
+        fetch_base(scheme, root, print)
+        spec = open_study(root, scheme)
+        open_store(spec, 2).save(make_answer(spec, inputs=spec.session.inputs))
+        (root / str(model) / "1.safetensors").unlink()
+        shutil.rmtree(tmp_path / "cache")
+        hub.downloads.clear()
+        with pytest.raises(DataError, match=r"would download .* --stay") as refusal:
+            diamond.sample(root / "run", "sky", 1)
+        checkpoint = root / "run/final-model/checkpoints/step-00000002"
+        assert str(checkpoint) in str(refusal.value) and not hub.downloads
+        assert diamond.sample(checkpoint, "sky", 0) == "sky"
+        assert hub.downloads
