@@ -18,6 +18,8 @@ from jax.extend import core
 from diamond.compiler.compat import iter_equations
 from diamond.compiler.program.estimation.dataflow import ArrayNode, OpNode
 
+_USUAL_GAPS_BYTES = 384 * 2**20
+_MAX_GAPS_BYTES = 1536 * 2**20
 # The results of these are stored, but their kernels can compute their operands.
 _FUSING_READERS = frozenset(
     {"reduce_sum", "reduce_max", "reduce_min", "reduce_and", "reduce_or", "argmax"}
@@ -36,6 +38,18 @@ def suits_gpu_rules(jaxpr: core.Jaxpr) -> bool:
         return False
     names = (equation.primitive.name for equation in iter_equations(jaxpr))
     return meshes[0].size == 1 or "all_gather" not in names
+
+
+def estimate_gaps(peak_bytes: int, largest_bytes: int) -> int:
+    """Returns the bytes that stay unused as XLA packs arrays into one allocation.
+
+    The largest array is placed first. Even if it lives only for a moment, as a widened
+    kernel does, it keeps all that outlives it out of its place. The constants are
+    fitted to compiled stages, so that an estimate errs on the high side.
+    """
+    if largest_bytes > _USUAL_GAPS_BYTES:
+        return min(largest_bytes * 3 // 2, _MAX_GAPS_BYTES)
+    return min(peak_bytes // 4, _USUAL_GAPS_BYTES)
 
 
 def find_early_sums(ops: Sequence[OpNode]) -> dict[int, int]:

@@ -33,6 +33,7 @@ from diamond.compiler.program.estimation.dataflow import (
     build_graph,
 )
 from diamond.compiler.program.estimation.gpu_fusion import (
+    estimate_gaps,
     find_early_sums,
     mark_fused_on_gpu,
     suits_gpu_rules,
@@ -58,10 +59,6 @@ _EXPENSIVE = _parse_names("""
 """)
 FUSIBLE = _CHEAP | _EXPENSIVE
 _FUSIBLE_ON_GPU = FUSIBLE | {"concatenate", "reduce_precision"}
-# XLA packs a GPU's temporaries into one allocation, in which some gaps remain. Beyond a
-# small peak, they are those of one or two large arrays.
-_GAPS_SHARE = 0.25
-_MAX_GAPS_BYTES = 384 * 2**20
 _WITH_BODY = {"cond", "scan", "while", "conv_general_dilated"}
 
 
@@ -98,20 +95,27 @@ def estimate_peak_bytes(
         256
     """
     is_on_gpu = suits_gpu_rules(jaxpr)
-    peak_bytes = _find_peak(jaxpr, aliases, count_bytes, is_on_cpu, is_on_gpu)
-    if is_on_gpu and count_bytes is count_device_bytes:
-        return peak_bytes + min(int(_GAPS_SHARE * peak_bytes), _MAX_GAPS_BYTES)
-    return peak_bytes
+    has_gaps = is_on_gpu and count_bytes is count_device_bytes
+    return _find_peak(
+        jaxpr,
+        aliases,
+        count_bytes,
+        is_on_cpu=is_on_cpu,
+        is_on_gpu=is_on_gpu,
+        has_gaps=has_gaps,
+    )
 
 
 def _find_peak(
     jaxpr: core.Jaxpr,
     aliases: Sequence[tuple[Any, Any]],
     count_bytes: SizeFn,
+    *,
     is_on_cpu: bool,
     is_on_gpu: bool,
+    has_gaps: bool = False,
 ) -> int:
-    """Returns the most bytes that are live at once, without gaps between arrays."""
+    """Returns the peak of a program, or of a body, which has no gaps of its own."""
     ops, env, direct_results = build_graph(jaxpr, cache(count_bytes))
     _mark_ancestors(ops)
     if is_on_gpu:
@@ -144,6 +148,9 @@ def _find_peak(
             reused_bytes = _count_reused_bytes(ops, index, _list_carry(op))
             peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
         live_bytes -= bytes_freed_at[index]
+    if has_gaps:
+        sizes = (x.num_bytes for op in ops for x in op.outputs if _is_temporary(x))
+        return peak_bytes + estimate_gaps(peak_bytes, max(sizes, default=0))
     return peak_bytes
 
 

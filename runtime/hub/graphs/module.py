@@ -123,7 +123,9 @@ class GraphModule(PoolsVariables):
         # An evaluation neither advances the random key nor updates buffers. It may run
         # under a JAX transformation such as `jit`, while the module was created outside
         # that transformation, and NNX raises an error if such a module is changed.
-        return self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
+        rngs = self.graph_rngs
+        key: jax.Array = rngs.key[...] if self.deterministic else rngs()
+        return key
 
     def locate_blocks(self) -> tuple[str, int]:
         """Returns the path of the main list of blocks, and their number."""

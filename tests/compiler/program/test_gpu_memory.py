@@ -52,6 +52,12 @@ def test_a_gradient_is_freed_once_its_sum_can_take_it():
     assert count_matrices(accumulate, [MATRIX] * 5, [MATRIX] * 5) == 1.25
 
 
+def test_a_large_array_leaves_a_gap_of_more_than_its_size():
+    large = jax.ShapeDtypeStruct((2**14, 2**14), jnp.bfloat16)
+    jaxpr = trace(lambda x: (x @ x).max(), large)
+    assert estimate_peak_bytes(jaxpr, []) == 2.5 * 2**29
+
+
 def apply_delta_rule(x):
     x = x.reshape(1, 256, 16, 16).astype(jnp.float32)
     gate, state = x[..., 0], jnp.zeros((1, 16, 16, 16))
