@@ -164,7 +164,8 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
         holders = [
             m for m in ready if checkpoint in (self._members[m].connection.saved or [])
         ]
-        if 0 < len(holders) < (needed := self._config.num_witnesses):
+        needed = self._config.num_witnesses
+        if 0 < len(holders) < needed:
             self._note(describe_few_holders(step, len(holders), needed))
         if not holders:
             advice = self._record.advise_on_missing(
