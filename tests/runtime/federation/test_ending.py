@@ -16,7 +16,7 @@ from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import Record
 from tests.helpers.checkpoint_ids import parse_ids
-from tests.helpers.gateways import ScriptedGateway
+from tests.helpers.scripted_gateway import ScriptedGateway
 from tests.runtime.federation.test_handover import KEYS
 
 STOPPED_AT = 3000  # The user presses Ctrl-C after this many seconds.

@@ -28,7 +28,7 @@ from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import MAX_ROLLBACKS
 from tests.helpers.checkpoint_ids import parse_ids
-from tests.helpers.gateways import ScriptedGateway
+from tests.helpers.scripted_gateway import ScriptedGateway
 
 AWAY = None
 STEPS = 9
