@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from benchmarks.large_models import what_fits
 from tests.runtime.hub.families import FAMILIES
 
 PAGE = Path(__file__).parents[2] / "docs/reference/models.md"
@@ -20,3 +21,20 @@ def test_the_table_has_the_tested_families(golden):
     before, rest = PAGE.read_text(encoding="utf-8").split(MARK)
     _, after = rest.split("\n\n", 1)
     golden(PAGE, f"{before}{MARK}{format_table()}\n\n{after}")
+
+
+def test_the_table_of_what_fits_has_the_stored_results(golden):
+    page = PAGE.parents[1] / "explanation/measurements.md"
+    mark = (
+        "<!-- This table is made from `benchmarks/large_models/what_fits.json`. -->\n\n"
+    )
+    before, rest = page.read_text(encoding="utf-8").split(mark)
+    _, after = rest.split("\n\n", 1)
+    table = what_fits.format_table(what_fits.read_results())
+    golden(page, f"{before}{mark}{table}\n\n{after}")
+
+
+def test_no_stored_estimate_is_below_the_compiler_or_a_tenth_above_it():
+    stages = [x for job in what_fits.read_results().values() for x in job]
+    ratios = [x.estimated / x.compiled for x in stages if x.compiled]
+    assert 1 <= min(ratios) <= max(ratios) <= 1.1
