@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.checkpoints.layout import MESH_FIELD, STRATEGY_PREFIX
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
@@ -74,6 +75,18 @@ def test_a_checkpoint_of_another_stage_or_cut_is_not_taken_for_its_own(open_stor
     recut = open_store(describe(1, blocks="2, 1"))
     recut._check_stage(describe(0))
     assert recut.list_histories() == []
+
+
+def test_another_number_of_replicas_is_another_cut(open_store):
+    def open_among(num_replicas):
+        meta = describe(0)
+        meta["fields"][MESH_FIELD] = f"site = {num_replicas}, stage = 2"
+        meta["fields"][f"{STRATEGY_PREFIX}stage"] = "pipeline(microbatches = 2)"
+        return open_store(meta)
+
+    open_among(2).save(State(2), "a")
+    assert open_among(2).list_histories() == parse_ids("2a")
+    assert open_among(3).list_histories() == []
 
 
 def test_a_site_with_anothers_directory_hands_over_no_record(monkeypatch):
