@@ -128,7 +128,10 @@ class _DomainReader:
         # The setting takes only whole numbers if it refuses one that lies in between.
         inside = replace(low, value=low.value + min(0.5, (high.value - low.value) / 2))
         is_whole = _has_error(self.try_value(name, inside))
-        if is_whole and (low.value % 1 or high.value % 1):
+        has_fraction = bool(low.value % 1 or high.value % 1)
+        # Epochs may be fractions, but a range between whole ones has only whole ones.
+        is_whole |= high.unit in ("epoch", "epochs") and not has_fraction
+        if is_whole and has_fraction:
             message = f"`{name.text}` does not take every number of this range"
             raise _make_error(message, node.span, help="list the values in brackets")
         kind = int if is_whole else float
