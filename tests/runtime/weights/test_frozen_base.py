@@ -130,6 +130,10 @@ def test_a_packed_base_trains_like_a_rounded_one(load, tmp_path, name, precision
         np.testing.assert_array_equal(packing.unpack(held[path]), base[path])
     found = train(program, state)
     write_base(tmp_path / "base.safetensors", base)
+    if precision == "bf16" and name == "imported in a loop":
+        # Shards round their gradients differently from one device, packed or not, and
+        # sixteen blocks amplify that. The case in fp64 compares with one device.
+        text += layout
     expected = train(*start(load(text, plain), model))
     assert found == pytest.approx(expected, 1e-10 if precision == "fp64" else 5e-3)
 
