@@ -19,6 +19,8 @@ PATH = re.compile(rf"`((?:{TOP})/[\w./-]*|[\w/]+\.py)`")
 SUBSCRIPT = re.compile(r"(?<=\w)\[\w+\]")
 # Files of a reader's own.
 OTHERS = {"mine.py", "my_models.py", "read_digits.py", "train.py"}
+# These belong to llama.cpp.
+OTHERS |= {"convert_hf_to_gguf.py", "convert_lora_to_gguf.py"}
 
 
 each_page = pytest.mark.parametrize(
