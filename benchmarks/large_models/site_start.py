@@ -46,7 +46,9 @@ def write_last_stage(base: Path, size: str) -> None:
     rng = np.random.default_rng(0)
     pool = 0.02 * rng.standard_normal(2 * random_llama.STRETCH, np.float32)
     held = {name: shape for name, shape in shapes.items() if is_held(name)}
-    random_llama.write_file(base / LAST_FILE, held, pool.astype(ml_dtypes.bfloat16), rng)
+    random_llama.write_file(
+        base / LAST_FILE, held, pool.astype(ml_dtypes.bfloat16), rng
+    )
     places = {x: LAST_FILE if x in held else "others.safetensors" for x in shapes}
     (base / random_llama.INDEX).write_text(json.dumps({"weight_map": places}))
 
