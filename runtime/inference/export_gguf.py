@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.queries.base_model import name_base
 from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.chats.template import read_settings
-from diamond.runtime.hub.pretrained.hugging_face import convert_adapters
+from diamond.runtime.hub.pretrained.hugging_face import PEFT_PREFIX, convert_adapters
 from diamond.runtime.hub.pretrained.hugging_face_params import name_mixture
 from diamond.runtime.inference import export_files, export_target
 from diamond.runtime.inference.original_base import open_originals
@@ -122,7 +122,7 @@ def _rename_factors(model: Transformer, factors: Tensors) -> Tensors:
     renamed = {}
     experts: dict[str, dict[int, NDArray[Any]]] = defaultdict(dict)
     for key, factor in factors.items():
-        layer, side, _ = key.removeprefix("base_model.model.").rsplit(".", 2)
+        layer, side, _ = key.removeprefix(PEFT_PREFIX).rsplit(".", 2)
         suffix = f"weight.{side.lower()}"
         if match := re.search(r"(\d+)\.\w+\.experts\.(\d+)\.(\w+)$", layer):
             block, expert, role = match.groups()

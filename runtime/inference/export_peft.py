@@ -89,7 +89,7 @@ def convert_adapters(run: TrainedRun, tensors: Weights) -> tuple[Weights, Weight
     if any(recipe.names == [name.replace(*_WRAPPING)] for name, recipe in renamed):
         result |= {name.replace(*_WRAPPING): x for name, x in result.items()}
     targets = {key.partition(".lora_")[0] for key in result if ".lora_" in key}
-    return {f"base_model.model.{name}": x for name, x in result.items()}, {
+    return {f"{PEFT_PREFIX}{name}": x for name, x in result.items()}, {
         # For a classifier, a task would make `peft` expect a head, trained or not.
         "task_type": "CAUSAL_LM" if read_folder(kept).task == "language" else None,
         "base_model_name_or_path": _find_download(run),

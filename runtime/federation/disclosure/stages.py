@@ -1,4 +1,9 @@
-"""Lists for a site's user what will leave a site that is a stage of a pipeline."""
+"""Lists for a site's user what will leave a site that is a stage of a pipeline.
+
+The sizes come from the run's schedule of messages, which the guards enforce too. The
+list is part of the text that the user agrees to. A run can also do without what the
+lines of `OPTIONAL` name. `summary.py` shows the totals in brief.
+"""
 
 import math
 from collections import Counter

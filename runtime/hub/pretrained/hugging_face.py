@@ -387,7 +387,7 @@ def write_adapter(
     hf_tensors = convert_adapters(model, adapter, tensors)
     modules = set()
     for name in hf_tensors:
-        module = name.removeprefix("base_model.model.").partition(".lora_")[0]
+        module = name.removeprefix(PEFT_PREFIX).partition(".lora_")[0]
         # `transformers` 5 fuses the experts and may rename the mixture. `peft` follows
         # that only for last names, and would skip these layers under their paths. All
         # blocks have the same adapters, so a last name selects no layer too many.
@@ -421,7 +421,7 @@ def convert_adapters(model: Transformer, adapter: Lora, tensors: Tensors) -> Ten
         a_copies = [each for each in a for _ in range(len(b_slices) // len(a))]
         for name, a_copy, b in zip(mapping.hf_names, a_copies, b_slices, strict=True):
             module = name.removesuffix(".weight")
-            prefix = f"base_model.model.{module}"
+            prefix = f"{PEFT_PREFIX}{module}"
             hf_tensors[f"{prefix}.lora_A.weight"] = a_copy.T
             hf_tensors[f"{prefix}.lora_B.weight"] = b.reshape(len(b), -1).T
     return hf_tensors
