@@ -57,6 +57,7 @@ class Invariants:
         self._completed = set()
         self._archived = set()
         self._instances = set()  # Each host has been seen to keep these checkpoints.
+        self._nothing_to_copy_until = 0.0
         self._adapters = {}  # Each stage's host has last ended with these arrays.
 
     @property
@@ -101,6 +102,9 @@ class Invariants:
         if new := set(self._recorded) - self._ever_recorded:
             self._ever_recorded |= new
             survey = self.survey()
+            if max(set(self._recorded) - new, default=None) in survey.find_copied():
+                # Nothing is saved during a pause for a chat, so nothing is copied.
+                self._nothing_to_copy_until = self._world.scheduler.now
             # A site may have lost its disk since it reported the save.
             surviving = new & survey.find_surviving()
             self._completed |= surviving
@@ -214,7 +218,10 @@ class Invariants:
             return
         if world.story.latency > world.story.step_seconds:
             # On such a link, a copy rests between its pieces, and may take many steps.
-            pause = world.scheduler.now - max(world.stored_at, world.disturbed_until)
+            since = max(
+                world.stored_at, world.disturbed_until, self._nothing_to_copy_until
+            )
+            pause = world.scheduler.now - since
             self._require(pause <= 2 * CALM_SECONDS, "the copies have stopped")
             return
         redundant = survey.find_redundant()
