@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 from diamond.runtime.assembly import shares
 from diamond.runtime.data.compact import estimate_packed_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.hub.pretrained.shards import HubShards, find_hub_shards
 from diamond.runtime.training.session import Session
 
 ByLink = Any
@@ -52,11 +53,13 @@ class DataSizes(NamedTuple):
         num_held_out: The number of held-out examples.
         batch_bytes: What a link carries for one packed batch.
         is_pretrained: Whether the run starts from weights that the sites must get.
+        hub_shards: The files of those weights, if they are on the Hub.
     """
 
     num_held_out: int = 0
     batch_bytes: float = 0.0
     is_pretrained: bool = False
+    hub_shards: HubShards | None = None
 
 
 class WholeRun(NamedTuple):
@@ -105,7 +108,8 @@ def measure_data(session: Session) -> DataSizes:
     batch = estimate_packed_shapes(session.step_shapes, session.data.num_classes)
     size = timing.count_message_bytes(batch)
     has_base = session.scheme.train.pretrained or session.task.load_weights
-    return DataSizes(count_held_out(session.data), size, bool(has_base))
+    hub_shards = find_hub_shards(session.scheme, session.root)
+    return DataSizes(count_held_out(session.data), size, bool(has_base), hub_shards)
 
 
 def price_stage_runs(
@@ -381,9 +385,7 @@ class _Bill:
         sizes = *self._carried[:, -1], _PROGRAM_BYTES + memory, disk
         keys = "sent_bytes", "received_bytes", "memory_bytes", "disk_bytes"
         hub = dict(zip(keys, sizes, strict=True))
-        # Weights are usually published in 16 bits, and come from their publisher.
-        base = self._repeat([2.0 * x.num_parameters for x in self._plans])
-        base *= self._data.is_pretrained
+        base = self._repeat(self._count_base_bytes())
         disks = (4 + bool(self._train.keep)) * self._state + self._frozen + base
         return WholeRun(
             run=self._run,
@@ -395,6 +397,14 @@ class _Bill:
             start_bytes=base.max(),
             start_seconds=self._time(_relay(0, FRAME_RATIO * base, True)).max(),
         )
+
+    def _count_base_bytes(self) -> list[float]:
+        """Returns what each stage, or a replica, gets from the weights' publisher."""
+        if shards := self._data.hub_shards:
+            parts = [[stage.part.paths] for stage in self._stages] or [[]]
+            return [float(shards.count_bytes(each)) for each in parts]
+        # Weights are usually published in 16 bits.
+        return [2.0 * x.num_parameters * self._data.is_pretrained for x in self._plans]
 
     def _send(self, part: str, sent: ByLink) -> None:
         """Adds a transfer for which all wait. The slowest link decides its time."""

@@ -71,6 +71,8 @@ def test_a_name_gives_a_pinned_pipeline_that_takes_what_explain_says(call, hub):
     duration = out.partition("training takes about ")[2].splitlines()[0]
     explained = " ".join(call("explain", FILE)[1].split())
     assert f"the whole run {duration}" in explained
+    download = out.partition("downloads up to ")[2].splitlines()[0]
+    assert f"a site downloads up to {download}" in explained
     assert not hub.list_weights()
 
 

@@ -17,9 +17,7 @@ from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.cli.tuning.fit import Estimate, Fit, count_weight_bytes
 from diamond.runtime.cli.tuning.homes import CPU, Home, list_cards
 from diamond.runtime.cli.tuning.job import Job
-from diamond.runtime.data.dataset import no_log
-from diamond.runtime.hub.pretrained.fetching import open_hub_folder
-from diamond.runtime.hub.pretrained.shards import Shards
+from diamond.runtime.hub.pretrained.shards import find_hub_shards
 from diamond.runtime.planning.candidates import Candidate
 from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.system.libraries import find_version
@@ -166,18 +164,13 @@ def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
 
 def _count_downloads(job: Job, candidate: Candidate) -> list[int]:
     """Returns the bytes of the whole files that each home needs of the Hub, if any."""
-    project = job.file.parent
-    if not (folder := open_hub_folder(candidate.scheme, project, no_log)):
+    if not (shards := find_hub_shards(candidate.scheme, job.file.parent)):
         return []
-    shards = Shards(candidate.scheme, project)
-    stages = iter(candidate.stages)
-    sizes = []
-    for home in job.homes:
-        own = itertools.islice(stages, len(home.cards))
-        held = {path.replace("/", ".") for stage in own for path in stage.part.paths}
-        unread = shards.by_parameter.keys() - held if candidate.stages else set()
-        sizes.append(sum(folder.files[x].size for x in shards.list_files(unread)))
-    return sizes
+    parts = (stage.part.paths for stage in candidate.stages)
+    return [
+        shards.count_bytes(list(itertools.islice(parts, len(home.cards))))
+        for home in job.homes
+    ]
 
 
 def list_next_steps(job: Job) -> list[str]:

@@ -9,9 +9,10 @@ needs none.
 
 import os
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -100,6 +101,38 @@ class Shards:
                 "or download the missing weights to that folder, as with `hf download "
                 f"MODEL {shlex.join(words)}`, and run this command again"
             )
+
+
+class HubShards(NamedTuple):
+    """Tells what a machine with an empty cache would download of a base on the Hub.
+
+    Attributes:
+        by_parameter: As in `Shards`.
+        sizes: The bytes of each file.
+    """
+
+    by_parameter: Mapping[str, Collection[str]]
+    sizes: Mapping[str, int]
+
+    def count_bytes(self, parts: Sequence[Collection[str]]) -> int:
+        """Returns the size of the whole files that some stages need.
+
+        Each of `parts` has the paths of a stage's parameters. Without any, the machine
+        holds the whole model.
+        """
+        names = {path.replace("/", ".") for paths in parts for path in paths}
+        held = (
+            x for name, x in self.by_parameter.items() if name in names or not parts
+        )
+        return sum(self.sizes[file] for file in set().union(*held))
+
+
+def find_hub_shards(scheme: Scheme, root: Path) -> HubShards | None:
+    """Returns None unless the base is on the Hub. It does not contact the Hub."""
+    if not (folder := open_hub_folder(scheme, root, no_log)):
+        return None
+    sizes = {name: file.size for name, file in folder.files.items()}
+    return HubShards(Shards(scheme, root).by_parameter, sizes)
 
 
 def describe_files(files: Collection[str], download: Download | None) -> str:
