@@ -95,6 +95,12 @@ def test_a_class_of_images_is_news():
     assert describe_news("", names, consent).endswith(r"new classes: `w\x1bart`")
 
 
+def test_a_changed_heading_is_shown_with_its_lines():
+    text = "host:1\n  in each of {} steps:\n    a batch\n  at the end:\n    the model"
+    news = describe_news(text.format(6), {}, {"text": text.format(8)})
+    assert news.splitlines()[3:] == ["  in each of 6 steps:", "    a batch"]
+
+
 def test_a_service_does_not_widen_a_persons_consent(monkeypatch):
     monkeypatch.setattr(sys, "stdin", None)
     assert join_command._ask(join_command._ask(None)) == "unattended"

@@ -136,7 +136,7 @@ def _describe_download(spec: PipelineSpec, site: int) -> str:
     shards = spec.shards
     absent = shards.list_absent() - unread
     if not absent or find_hub_model(spec.session.scheme):
-        return "nothing"
+        return "no pretrained weights"
     if shards.download:
         layout = shards.download.layout
         size = sum(layout.files[name][0] for name in layout.list_files(absent))

@@ -7,6 +7,7 @@ the run from its own data alone. The names are therefore taken from the scan its
 the user is asked again whenever a new name appears.
 """
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -90,7 +91,19 @@ def describe_news(text: str, names: Names, consent: Mapping[str, Any]) -> str:
     known_lines = consent.get("text", "").splitlines()
     # The first line has the coordinator's address, which may change without new
     # consent, so it is skipped.
-    lines = [x.strip() for x in text.splitlines()[1:] if x not in known_lines]
+    lines = []
+    new_heading_depth = math.inf
+    for line in text.splitlines()[1:]:
+        depth = len(line) - len(line.lstrip())
+        # A heading says nothing without its lines, so known ones are repeated there.
+        if depth > new_heading_depth:
+            lines.append(f"  {line.strip()}")
+            continue
+        new_heading_depth = math.inf
+        if line not in known_lines:
+            lines.append(line.strip())
+            if line.endswith(":"):
+                new_heading_depth = depth
     known = consent.get("names", {})
     new = {
         topic: sorted(set(xs) - set(known.get(topic, ())))
