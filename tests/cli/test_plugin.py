@@ -145,6 +145,17 @@ def test_an_installed_module_is_known_by_the_files_of_its_package(call, package,
         check_plugins(for_sites, digest_plugins([name]))
 
 
+def test_a_plugin_under_another_name_is_told_from_a_missing_one():
+    theirs = {"codec.py": "1"}
+    with pytest.raises(SetupError, match="get the file from its author"):
+        check_plugins(theirs, {})
+    with pytest.raises(SetupError, match=r"rename `mine\.py` to `codec\.py`"):
+        check_plugins(theirs, {"mine.py": "1"})
+    for name in ("a.py", "mine.py"):
+        with pytest.raises(SetupError, match=rf"`codec\.py`, and not `{name}`"):
+            check_plugins(theirs, {name: "2"})
+
+
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [

@@ -605,7 +605,8 @@ def digest_plugins(plugins: Sequence[str]) -> dict[str, str]:
 
 def check_plugins(theirs: Mapping[str, Any], own: Mapping[str, str]) -> None:
     """Raises `SetupError` unless a site has exactly the coordinator's plugins."""
-    for name in sorted(theirs.keys() | own.keys()):
+    # What the site lacks comes first, since it may have that under another name.
+    for name in [*sorted(theirs), *sorted(own)]:
         if theirs.get(name) != own.get(name):
             raise SetupError(_describe_plugin(clean_text(name), theirs, own))
 
@@ -615,8 +616,12 @@ def _describe_plugin(
 ) -> str:
     kind = "package" if is_module_name(name) else "file"
     if name not in own:
+        others = sorted(own.keys() - theirs.keys())
+        if same := [x for x in others if own[x] == theirs.get(name)]:
+            return f"a plugin is known by its name: rename `{same[0]}` to `{name}`"
+        given = f", and not `{others[0]}`" if others else ""
         return (
-            f"the scheme needs the plugin `{name}`, and no code is sent: get the "
+            f"the scheme needs the plugin `{name}`{given}; no code is sent, so get the "
             f"{kind} from its author, read it, and pass it with --plugin"
         )
     if name not in theirs:
