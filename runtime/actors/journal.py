@@ -119,6 +119,7 @@ class Journal(contextlib.ExitStack):
                 self._events = logs.enter_context(EventLog(run.path))
             self.push(logs.pop_all())  # Both stay open, now that neither has failed.
         self.callback(progress.stop)
+        self._start_activity = self.enter_context(contextlib.ExitStack())
         self._label = partial(label_sites, run.path)
         self._progress = progress
         self._hosted = hosted
@@ -150,6 +151,10 @@ class Journal(contextlib.ExitStack):
             converged_step=log.converged_step,
             restart_step=log.restart_step,
         )
+
+    def show_until_begun(self, activity: str) -> None:
+        """Shows an activity with its time, until training begins."""
+        self._start_activity.enter_context(self._progress.show_activity(activity))
 
     def log_event(self, event: str, **fields: Any) -> None:
         """Appends an event with JSON-serializable `fields`, and updates the metrics.
@@ -214,6 +219,7 @@ class Journal(contextlib.ExitStack):
 
     def _begin(self, step: int, fields: dict[str, Any]) -> None:
         """Starts a stretch of training at `step`, and says why if it is a return."""
+        self._start_activity.close()
         note = self._progress.note
         if self.num_steps or step < self._step:
             self.metrics_log.rewind(step)

@@ -151,7 +151,7 @@ def launch_islands(
         )
         transport = stack.enter_context(unopened_transport)
         signals = stack.enter_context(record_stop_signals())
-        progress.note(f"starting and compiling {num_members} members")
+        journal.show_until_begun(f"starting and compiling {num_members} members")
         run_event_loop(
             coordinator,
             transport,

@@ -1,5 +1,6 @@
 """The metrics that the launcher derives from events."""
 
+import contextlib
 import io
 import json
 from dataclasses import replace
@@ -45,6 +46,24 @@ def test_throughput_needs_no_batch_setting_in_the_scheme(tmp_path, monkeypatch):
 @pytest.fixture
 def scheme():
     return load_text(write_scheme("consistency = synchronous"))[0]
+
+
+def test_the_start_is_an_activity_until_training_begins(scheme, tmp_path):
+    shown = []
+
+    class Progress(NoProgress):
+        @contextlib.contextmanager
+        def show_activity(self, activity):
+            shown.append(activity)
+            yield
+            shown.append("over")
+
+    with Journal(RunDirectory(tmp_path), scheme, 32, Progress()) as journal:
+        journal.show_until_begun("compiling")
+        journal.log_event("running", member=0, host="here", pid=1)
+        assert shown == ["compiling"]
+        journal.log_event("begun", step=0, steps=16, places=[0])
+        assert shown == ["compiling", "over"]
 
 
 def test_a_backup_by_hard_links_stays_as_it_was(scheme, tmp_path):
