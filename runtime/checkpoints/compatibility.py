@@ -284,9 +284,14 @@ def describe_differences(
     saved: Mapping[str, str], current: Mapping[str, str]
 ) -> list[str]:
     """Returns an indented line for each key whose value differs or is missing."""
+
+    def show(value: str) -> str:
+        is_digest = re.fullmatch("[0-9a-f]{64}", value)
+        return f"{value[:12]}..." if is_digest else value
+
     return [
-        f"  {name}: saved {saved.get(name, 'nothing')}, "
-        f"now {current.get(name, 'nothing')}"
+        f"  {name}: saved {show(saved.get(name, 'nothing'))}, "
+        f"now {show(current.get(name, 'nothing'))}"
         for name in _list_changed(saved, current)
     ]
 

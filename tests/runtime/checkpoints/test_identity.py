@@ -173,6 +173,12 @@ def test_another_engine_and_other_data_are_refused():
         held_against(describe_run(SCHEME, "mesh", {"data contents": "01"}))
 
 
+def test_digests_are_shown_by_their_beginnings():
+    saved, now = (describe_run(SCHEME, "mesh", {"data contents": x * 64}) for x in "ab")
+    with pytest.raises(SetupError, match=r"saved a{12}\.\.\., now b{12}\.\.\."):
+        check_identity(saved, now)
+
+
 def test_a_file_that_changed_is_named():
     before, after = ({**ORIGIN.digests, "data contents of y.npy": y} for y in "23")
     saved = describe_run(SCHEME, "mesh", before)
