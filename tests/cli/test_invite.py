@@ -169,6 +169,6 @@ def test_it_says_what_an_empty_machine_would_cost_a_pipeline(call, tmp_path):
     assert "there is no copy yet" in invite()
     (step := tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
     (step / "MANIFEST.json").write_text("{}")
-    assert "all go back to the copy of step 5" in invite()
+    assert "all may go back to the copy of step 5" in invite()
     step.rename(step.with_name("step-00000035"))
     assert "step 35" not in invite()

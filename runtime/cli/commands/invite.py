@@ -108,10 +108,11 @@ def _describe_cost(run: Path) -> str | None:
         is_single = BLOCKS_FIELD in record["meta"]["fields"] and not record.get("hosts")
         saved_step, _ = record["saved"][-1]
         copied_step = max(RunDirectory(run).list_saved_steps(), default=0)
+        # A later copy may still be arriving, and may have this site's part already.
         if is_single and copied_step < saved_step:
             cost = "the run cannot go on, since there is no copy yet"
             if copied_step:
-                cost = f"all go back to the copy of step {copied_step:,}"
+                cost = f"all may go back to the copy of step {copied_step:,}"
             return (
                 f"only this site's run directory has its stage of step {saved_step:,}; "
                 f"if it joins without that directory, {cost}"

@@ -103,8 +103,8 @@ def open_model(
             return _describe_import(path, project)
         try:
             model = Transformer(**read_settings(path))
-        except UnsupportedModelError as error:
-            note(f"this model has to be imported, since {error}")
+        except UnsupportedModelError:
+            note("this model is not built in, so the next steps include its import")
             return _describe_download(path, project, hub, num_bytes)
         sizes = (len(x.hf_names) * math.prod(x.hf_shape) for x in map_params(model))
         return BaseModel(

@@ -27,6 +27,7 @@ from diamond.runtime.federation.state.results import get_model_step, make_finish
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.system.notes import as_warning
 
 # The coordinator exits once the sites that it waits for have been away for this long.
 AWAY_SECONDS = 600.0
@@ -139,9 +140,8 @@ class Handover:
         left = sorted(self._list_unserved() - staying)
         if read and record.has_model and left:
             names = gateway.label(*left)
-            gateway.note(
-                f"the model has not reached site {names}: serve again for that"
-            )
+            warning = f"the model has not reached site {names}: serve again for that"
+            gateway.note(as_warning(warning))
 
     def fetch(
         self, sites: Collection[int], layouts: Layouts

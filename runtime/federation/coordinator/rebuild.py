@@ -207,7 +207,8 @@ def catch_up(backup: RecordBackup, run: RunDirectory, note: NoteFn) -> bool:
     note(
         f"this directory ended at step {outdated.saved_step:,}, like an old backup, "
         f"and has caught up to step {record.saved_step:,} from site "
-        f"{label_sites(run.path, backup.site)}; the sites connect again"
+        f"{label_sites(run.path, backup.site)}; the sites connect again, and may "
+        "have a later checkpoint"
     )
     if record.scheme != outdated.scheme:
         note(

@@ -87,8 +87,9 @@ def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> No
     has_fraction = isinstance(new.data.held_out, float) and new.data.held_out > 0
     if has_fraction and not saved.get(PLACE, {}).get("sources"):
         warning = as_warning(
-            "the checkpoint does not record which text is held out, so the run may now "
-            "hold out some that it has trained on: name other files as `held_out`"
+            "the held-out text is drawn anew from the changed data, so the run may now "
+            "hold out some that it has trained on, and report too low a loss; to avoid "
+            "that, name files of their own as `held_out`"
         )
         note(warning)
 

@@ -93,7 +93,8 @@ def test_an_absent_site_is_awaited_unless_it_is_revoked_or_spare(
     assert (gateway.time, gateway.record.served) == (ended_at, [0])
     assert gateway.stored
     assert [note for note in gateway.notes if "not reached" in note] == [
-        f"the model has not reached site {x}: serve again for that" for x in unserved
+        f"warning: the model has not reached site {x}: serve again for that"
+        for x in unserved
     ]
 
 
