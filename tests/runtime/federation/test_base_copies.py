@@ -11,6 +11,7 @@ from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_model.digests import BaseCopy, offer_base
 from diamond.runtime.federation.site.replicas import replica
 from diamond.runtime.federation.site.stages import stage as stage_site
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import (
     CHAT_DATA,
@@ -92,7 +93,7 @@ def test_a_site_is_refused_before_it_compiles(layout, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_coordinator_keeps_the_base_that_the_stages_read(tmp_path, monkeypatch):
+def test_the_final_model_needs_the_base_that_the_stages_read(tmp_path, monkeypatch):
     study = open_study(tmp_path, monkeypatch, STAGES)
     shutil.copytree(tmp_path / "base", tmp_path / "sound")
     # Neither site reads what differs in its copy.
@@ -101,10 +102,10 @@ def test_the_coordinator_keeps_the_base_that_the_stages_read(tmp_path, monkeypat
     (tmp_path / "site1/base/chat_template.jinja").write_text("other")
     study.coordinator.at[1] = lambda: damage_tensor(tmp_path / "base", "lm_head.weight")
     sites = study.start_sites()
-    with pytest.raises(SetupError, match=r"`head\.kernel` .* has offered"):
-        study.serve()
-    with pytest.raises(SetupError, match=r"`head\.kernel` .* the run began with"):
-        study.serve()
-    shutil.copytree(tmp_path / "sound", tmp_path / "base", dirs_exist_ok=True)
+    # The final model holds only the adapters, so the damage matters once it is read.
     result = study.serve()
     assert [site.result(PATIENCE).metrics for site in sites] == [result.metrics] * 2
+    with pytest.raises(SetupError, match=r"`head\.kernel` .* the run was trained on"):
+        read_run(study.run_dir)
+    shutil.copytree(tmp_path / "sound", tmp_path / "base", dirs_exist_ok=True)
+    assert read_run(study.run_dir).step == result.steps
