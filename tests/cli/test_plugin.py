@@ -151,6 +151,9 @@ def test_a_plugin_under_another_name_is_told_from_a_missing_one():
         check_plugins(theirs, {})
     with pytest.raises(SetupError, match=r"rename `mine\.py` to `codec\.py`"):
         check_plugins(theirs, {"mine.py": "1"})
+    # All modules of a package have one digest.
+    with pytest.raises(SetupError, match=r"`lab\.codecs`, and not `lab\.rules`"):
+        check_plugins({"lab.codecs": "1"}, {"lab.rules": "1"})
     for name in ("a.py", "mine.py"):
         with pytest.raises(SetupError, match=rf"`codec\.py`, and not `{name}`"):
             check_plugins(theirs, {name: "2"})

@@ -617,7 +617,9 @@ def _describe_plugin(
     kind = "package" if is_module_name(name) else "file"
     if name not in own:
         others = sorted(own.keys() - theirs.keys())
-        if same := [x for x in others if own[x] == theirs.get(name)]:
+        # All modules of a package have one digest, so only a file can be misnamed.
+        same = [x for x in others if own[x] == theirs.get(name)]
+        if same and kind == "file":
             return f"a plugin is known by its name: rename `{same[0]}` to `{name}`"
         given = f", and not `{others[0]}`" if others else ""
         return (
