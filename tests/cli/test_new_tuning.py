@@ -18,6 +18,7 @@ from diamond.runtime.cli.tuning.homes import format_machines, parse_homes
 from diamond.runtime.cli.tuning.length import Conversations, Length, choose_context
 from diamond.runtime.cli.tuning.model import BaseModel
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.hub.pretrained.shards import find_hub_shards
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.model_folders import split_weights, write_chat_model
 from tests.helpers.stand_in_hub import serve_hub
@@ -74,6 +75,20 @@ def test_a_name_gives_a_pinned_pipeline_that_takes_what_explain_says(call, hub):
     download = out.partition("downloads up to ")[2].splitlines()[0]
     assert f"a site downloads up to {download}" in explained
     assert not hub.list_weights()
+
+
+def test_an_index_that_names_an_unlisted_file_gives_no_sizes(call, hub):
+    write_chat_model(Path("tiny"))
+    split_weights(Path("tiny"))
+    hub.publish("owner/tiny", Path("tiny"))
+    assert new(call, "owner/tiny", TWO_HOMES[0])[0] == 0
+    scheme = diamond.load(FILE)
+    assert find_hub_shards(scheme, FILE.parent)
+    [index] = FILE.parent.glob("**/model.safetensors.index.json")
+    text = index.read_text().replace("1.safetensors", "2.safetensors")
+    index.unlink()
+    index.write_text(text)
+    assert find_hub_shards(scheme, FILE.parent) is None
 
 
 def test_slow_links_show_what_follows_the_steps_and_that_no_copy_arrives(call):

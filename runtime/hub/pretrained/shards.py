@@ -128,11 +128,17 @@ class HubShards(NamedTuple):
 
 
 def find_hub_shards(scheme: Scheme, root: Path) -> HubShards | None:
-    """Returns None unless the base is on the Hub. It does not contact the Hub."""
+    """Returns None unless the base is on the Hub, and all its files' sizes are known.
+
+    This does not contact the Hub. Only a download reports an index with unknown files.
+    """
     if not (folder := open_hub_folder(scheme, root, no_log)):
         return None
     sizes = {name: file.size for name, file in folder.files.items()}
-    return HubShards(Shards(scheme, root).by_parameter, sizes)
+    shards = Shards(scheme, root)
+    files = set(shards.list_files())
+    is_known = files and files <= sizes.keys()
+    return HubShards(shards.by_parameter, sizes) if is_known else None
 
 
 def describe_files(files: Collection[str], download: Download | None) -> str:
