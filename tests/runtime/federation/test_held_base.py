@@ -192,7 +192,7 @@ def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch)
     study.train()
     # JAX's caches outlive a study, and must not keep its weights beside the next one's.
     assert [x._program.executables.base for x in stores] == [None] * 3
-    del calls[threading.current_thread()]
+    calls.pop(threading.current_thread(), None)  # The coordinator is no site.
     once = 1 if "pipeline" in layout else 2
     # The killed site takes the weights from its checkpoint, where they are quantized.
     assert sorted(calls.values(), key=Counter.total) == [

@@ -129,8 +129,8 @@ def test_a_site_sends_only_the_step_that_it_has_reached():
 @pytest.mark.parametrize(
     ("change", "request_"),
     [
-        ({"lap": LAP | {"to": "4"}}, "malformed"),
-        ({"lap": LAP | {"from": [4, "a"]}}, "this site lacks"),
+        ({"catch_up": LAP | {"to": "4"}}, "malformed"),
+        ({"catch_up": LAP | {"from": [4, "a"]}}, "this site lacks"),
         ({"means": MEANS | {"step": 3}}, "another step"),
         ({"means": MEANS | {"group": 7}}, "malformed `group`"),
         ({"means": MEANS | {"group": [7]}}, "impossible group"),
