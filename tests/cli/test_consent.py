@@ -363,7 +363,8 @@ def test_a_site_stops_if_the_coordinator_loses_its_tokenizer(tmp_path, monkeypat
         join._Site, "_check_offer", lambda *x: checked.append(x) or check(*x)
     )
     study.train()
-    site, offer = checked[-1]
-    check(site, offer)
+    site, offer, _ = checked[-1]
+    take, spec = site._state.take_offer, site._training.spec
+    take(offer, spec)
     with pytest.raises(SetupError, match="no longer has the same tokenizer"):
-        check(site, replace(offer, tokenizer=None))
+        take(replace(offer, tokenizer=None), spec)
