@@ -157,7 +157,7 @@ def test_a_site_that_first_forgets_the_option_has_not_changed(tmp_path, monkeypa
 
     def forget_and_join():
         with monkeypatch.context() as patch, pytest.raises(KilledError):
-            site = "diamond.runtime.federation.site.join"
+            site = "diamond.runtime.federation.site.replicas.replica"
             patch.setattr(f"{site}.warm_up_island", lambda *_: kill())
             study.join(0)
         other = study.start(partial(study.join, 1, branch_from=starts[1]))
@@ -208,7 +208,7 @@ def test_the_option_harms_no_run_that_is_no_branch(tmp_path, monkeypatch):
 
     def join_by_mistake():
         with monkeypatch.context() as patch, pytest.raises(KilledError):
-            site = "diamond.runtime.federation.site.join"
+            site = "diamond.runtime.federation.site.replicas.replica"
             patch.setattr(f"{site}.warm_up_island", lambda *_: kill())
             other = study.start(partial(study.join_until_done, 1))
             study.join(0)
