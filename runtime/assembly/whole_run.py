@@ -11,7 +11,7 @@ site, and a last one for the coordinator.
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -29,8 +29,10 @@ from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 from diamond.runtime.assembly import shares
 from diamond.runtime.data.compact import estimate_packed_shapes
 from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.hub.pretrained.shards import HubShards, find_hub_shards
 from diamond.runtime.training.session import Session
+
+if TYPE_CHECKING:
+    from diamond.runtime.hub.pretrained.shards import HubShards
 
 ByLink = Any
 _ALONE = Axis("host", 1)  # This stands in if a scheme has no mesh.
@@ -59,7 +61,7 @@ class DataSizes(NamedTuple):
     num_held_out: int = 0
     batch_bytes: float = 0.0
     is_pretrained: bool = False
-    hub_shards: HubShards | None = None
+    hub_shards: "HubShards | None" = None
 
 
 class WholeRun(NamedTuple):
@@ -108,7 +110,12 @@ def measure_data(session: Session) -> DataSizes:
     batch = estimate_packed_shapes(session.step_shapes, session.data.num_classes)
     size = timing.count_message_bytes(batch)
     has_base = session.scheme.train.pretrained or session.task.load_weights
-    hub_shards = find_hub_shards(session.scheme, session.root)
+    hub_shards = None
+    if has_base:
+        # This is deferred, since a run without a pretrained model needs none of `hub`.
+        from diamond.runtime.hub.pretrained.shards import find_hub_shards
+
+        hub_shards = find_hub_shards(session.scheme, session.root)
     return DataSizes(count_held_out(session.data), size, bool(has_base), hub_shards)
 
 
