@@ -192,10 +192,14 @@ def test_a_site_reads_its_base_once_at_each_start(layout, tmp_path, monkeypatch)
     study.train()
     # JAX's caches outlive a study, and must not keep its weights beside the next one's.
     assert [x._program.executables.base for x in stores] == [None] * 3
-    calls.pop(threading.current_thread(), None)  # The coordinator is no site.
+    # Only the final model of whole replicas takes weights from the coordinator's base.
+    at_coordinator = calls.pop(threading.current_thread(), Counter())
+    assert bool(at_coordinator["check_weights"]) == ("pipeline" not in layout)
     once = 1 if "pipeline" in layout else 2
-    # The killed site takes the weights from its checkpoint, where they are quantized.
+    # A killed stage takes the weights from its checkpoint, where they are quantized. A
+    # whole replica needs the initial ones, which the coordinator compares.
+    again = Counter(load=1) if "pipeline" in layout else Counter(_load_sharded=once)
     assert sorted(calls.values(), key=Counter.total) == [
         Counter(_load_sharded=once, check_weights=1),
-        Counter(_load_sharded=once, check_weights=2, load=1),
+        Counter(_load_sharded=once, check_weights=2) + again,
     ]
