@@ -104,7 +104,7 @@ def open_model(
         try:
             model = Transformer(**read_settings(path))
         except UnsupportedModelError:
-            note("this model is not built in, so the next steps include its import")
+            note("this model has to be imported first, as the next steps show")
             return _describe_download(path, project, hub, num_bytes)
         sizes = (len(x.hf_names) * math.prod(x.hf_shape) for x in map_params(model))
         return BaseModel(
