@@ -408,6 +408,16 @@ _TEAMS = {
         step_seconds=8.0,
         copy_every=math.inf,
     ),
+    "replica_in_the_wrong_directory": _write(
+        QUORUM,
+        "records step 4",
+        (faults.replace_site, "site3"),
+        (faults.forget_checkpoints, "site1"),
+        "site 1 lacks its stage's checkpoint of step 4",
+        starts=[0, 4],
+        step_seconds=8.0,
+        copy_every=math.inf,
+    ),
     "quorum_waits_for_a_holder": _write(
         QUORUM,
         "stores step 2",

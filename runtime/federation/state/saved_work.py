@@ -207,22 +207,34 @@ class SavedWork:
             return None
         new_sites = set() if needs_change else self._authority.list_new()
 
-        def is_accepted(loss: Loss) -> bool:
-            return all(site in held for site in loss.sites) and any(
+        def find_open_loss(loss: Loss, num_missing: int) -> Loss | None:
+            """Returns the loss with the sites to ask, or None if the part is gone."""
+            is_accepted = all(site in held for site in loss.sites) and any(
                 site in new_sites or CheckpointId(loss.step, DAMAGED) in held[site]
                 for site in loss.sites
             )
+            if not is_accepted:
+                return loss
+            # One site's invitation or damage says nothing of another site's directory.
+            # A site with only older steps was away, but one that has saved before and
+            # now has nothing may have joined in the wrong place.
+            empty = [x for x in loss.sites if not held[x] and x not in new_sites]
+            return Loss(loss.step, empty) if len(empty) >= num_missing else None
 
         for checkpoint in reversed(later):
             losses = []
             for sites in parts:
                 lacking = sorted(x for x in sites if checkpoint not in held.get(x, ()))
-                if len(sites) - len(lacking) < num_needed:
-                    losses.append(Loss(checkpoint.step, lacking))
+                num_missing = num_needed - (len(sites) - len(lacking))
+                if num_missing > 0:
+                    loss = Loss(checkpoint.step, lacking)
+                    losses.append(find_open_loss(loss, num_missing))
             # Once one part is gone for good, the others are of no use.
-            if losses and not any(map(is_accepted, losses)):
+            if losses and None not in losses:
                 # A site that is here can be told what to do.
-                return max(losses, key=lambda x: held.keys() >= set(x.sites))
+                return max(
+                    filter(None, losses), key=lambda x: held.keys() >= set(x.sites)
+                )
         return None
 
     def note_ready(self, site: int, saved: Sequence[CheckpointId]) -> None:

@@ -11,7 +11,8 @@ from diamond.runtime.federation.coordinator.rebuild import (
     catch_up,
 )
 from diamond.runtime.federation.copies.fetched import FetchedCopy
-from diamond.runtime.federation.messages.protocol import Inventory
+from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
+from diamond.runtime.federation.messages.protocol import DAMAGED, Inventory
 from diamond.runtime.federation.state.record import FormerSettings, Record, read_record
 from diamond.runtime.federation.state.record_backup import parse_backup
 from diamond.runtime.federation.state.saved_work import Loss
@@ -134,6 +135,7 @@ def test_only_a_sites_own_and_later_backup_replaces_the_record(coordinator):
         (30, [None, ""], STAGES, {}, Loss(35, [1])),  # This site can be told.
         (30, ["35a", ""], [[0, 1]], {}, None),
         (30, ["35a", ""], [[0, 1]], {"num_needed": 2}, Loss(35, [1])),
+        (0, ["35a"], [[0]], {"num_needed": 2}, Loss(35, [])),  # The other is revoked.
         (20, ["", ""], [[0, 1]], {"unfinished": LATEST.saved[-1]}, Loss(30, [0, 1])),
     ],
 )
@@ -145,13 +147,36 @@ def test_the_newest_unaccepted_loss_is_named(
     assert saved_work.find_unaccepted_loss(start, held, parts, **options) == loss
 
 
-@pytest.mark.parametrize("parts", [STAGES, [[0, 1]]])
-def test_one_replaced_site_accepts_the_loss_of_a_whole_step(parts, coordinator):
+# Site 0 holds another stage, or is a replica that was away when the step was saved.
+@pytest.mark.parametrize(("parts", "other"), [(STAGES, ""), ([[0, 1]], "30a")])
+def test_one_replaced_site_accepts_the_loss_of_a_whole_step(parts, other, coordinator):
     coordinator.invite_anew(1)
     saved_work = coordinator.open(LATEST)
     saved_work.note_ready(1, LATEST.saved[:1])  # An older step shows no intact disk.
     saved_work.note_checkpoint([0])
-    assert saved_work.find_unaccepted_loss(30, {0: [], 1: []}, parts) is None
+    held = {0: parse_ids(other), 1: []}
+    assert saved_work.find_unaccepted_loss(30, held, parts) is None
+
+
+@pytest.mark.parametrize(
+    ("second", "num_needed", "loss"),
+    [
+        ([], 1, Loss(35, [0])),
+        ([CheckpointId(35, DAMAGED)], 1, Loss(35, [0])),
+        ([], 2, None),  # The right directory alone would be too little.
+    ],
+)
+def test_a_replica_in_the_wrong_directory_may_have_what_another_lost(
+    second, num_needed, loss, coordinator
+):
+    if not second:
+        coordinator.invite_anew(1)
+    saved_work = coordinator.open(LATEST)
+    held = {0: [], 1: second}
+    found = saved_work.find_unaccepted_loss(30, held, [[0, 1]], num_needed=num_needed)
+    assert found == loss
+    coordinator.invite_anew(0)
+    assert saved_work.find_unaccepted_loss(30, held, [[0, 1]]) is None
 
 
 @pytest.mark.parametrize("num_restarts", [0, 1])
