@@ -345,3 +345,17 @@ def test_a_codec_that_is_defined_again_has_another_digest():
     assert compare_code(edited, stored) == (Likeness.DIFFERENT, "the codec `mine`")
     assert digest_code(list_codec_code(first)) == stored
     assert "compression = mine" in " ".join(str(first).split())
+
+
+@pytest.mark.parametrize("edited", [(False, ()), (True, ("*bias",))])
+def test_an_edited_default_of_a_common_setting_changes_the_digest(edited):
+    def digest(has_feedback, excluded):
+        @diamond.codec
+        def mine(feedback: bool = has_feedback, exclude: tuple[str, ...] = excluded):
+            return send_all, lambda payload: payload
+
+        return digest_code(list_codec_code(load("compression = mine")))
+
+    stored = digest(True, ())
+    assert compare_code(digest(True, ()), stored)[0] == Likeness.SAME
+    assert compare_code(digest(*edited), stored)[0] == Likeness.DIFFERENT

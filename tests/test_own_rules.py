@@ -404,3 +404,18 @@ def test_an_edit_changes_the_digest_and_a_seed_the_program():
     assert compare_code(digest(0.5), digest(0.5))[0] == Likeness.SAME
     assert compare_code(digest(0.5), digest(0.6))[0] == Likeness.DIFFERENT
     assert has_seeded_exchanges(load("mine"))
+
+
+@pytest.mark.parametrize("edited", [(10, 0), (5, 1)])
+def test_an_edited_default_of_the_period_changes_the_digest(edited):
+    def digest(default_every, default_delay, rule="mine"):
+        @diamond.rule
+        def mine(every: int = default_every, delay: int = default_delay):
+            return lambda x: {}, lambda x, s, key: (x, s), lambda x, m, s, key: (m, s)
+
+        scheme = load(rule, steps=20)
+        return digest_code(list_rule_code(scheme, task_of(scheme)))
+
+    stored = digest(5, 0)
+    assert compare_code(digest(*edited), stored)[0] == Likeness.DIFFERENT
+    assert compare_code(digest(5, 0, "mine(every = 10)"), stored)[0] == Likeness.SAME

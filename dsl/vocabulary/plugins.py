@@ -65,6 +65,21 @@ def get_term_kind(term: object) -> type:
     return type(term).__bases__[0] if isinstance(term, PluginTerm) else type(term)
 
 
+def describe_common_defaults(term: PluginTerm) -> str:
+    """Returns the defaults that a function gives to the settings of its kind.
+
+    Example:
+        >>> describe_common_defaults(make_term(lambda every=5, rate=2: 0, PluginRule)())
+        'every=5'
+    """
+    common = inspect.get_annotations(get_term_kind(term)).keys() & term.arguments()
+    return " ".join(
+        f"{field.name}={field.default!r}"
+        for field in dataclasses.fields(term)
+        if field.name in common and field.default is not dataclasses.MISSING
+    )
+
+
 class PluginModel(PluginTerm):
     """A function or class that makes an nnx module from `rngs`, or a PyTorch one."""
 

@@ -53,12 +53,15 @@ class Computation(NamedTuple):
         arguments: The shapes of its arguments.
         settings: All in the scheme that decides what the function computes.
         probe: A small computation with the same code, which a probe runs, if any.
+        untraced: What else in the code decides the training, but leaves no operation
+            in the trace, such as the default of a rule's period.
     """
 
     function: Callable[..., Any]
     arguments: tuple[Any, ...]
     settings: str = ""
     probe: "Computation | None" = None
+    untraced: str = ""
 
 
 class CodeDigest(NamedTuple):
@@ -133,7 +136,7 @@ def _digest_computation(computation: Computation) -> CodeDigest:
         traced = jax.make_jaxpr(computation.function)(*computation.arguments)
         expression = read_expression(traced)
         constants = _sketch_constants(expression.floats)
-        operations = _hash_text("\n".join(expression.operations))
+        operations = _hash_text("\n".join(expression.operations) + computation.untraced)
     return CodeDigest(
         settings=_hash_text(computation.settings),
         libraries=_hash_text(_describe_libraries()),

@@ -19,7 +19,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Local, Scheme
 from diamond.dsl.vocabulary.optax.objects import TRANSFORMATIONS
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
-from diamond.dsl.vocabulary.plugins import PluginRule
+from diamond.dsl.vocabulary.plugins import PluginRule, describe_common_defaults
 from diamond.runtime.tasks.user_code.digests import Computation
 
 # Schedules are built for this many rounds, so that a longer run has the same code.
@@ -45,7 +45,9 @@ def list_rule_code(scheme: Scheme, task: Task) -> dict[str, Computation]:
         params = calls.trees.shapes
         settings = f"{format_term(rule)} {sizes[phase.axis]} {_list_shapes(params)}"
         rounds = Computation(calls.run_rounds, (params, params), settings)
-        code[f"rule `{phase.name}`"] = rounds._replace(probe=rounds)
+        code[f"rule `{phase.name}`"] = rounds._replace(
+            probe=rounds, untraced=describe_common_defaults(rule)
+        )
     for call in iter_own_outers(scheme):
         code[f"outer optimizer `{format_term(call)}`"] = _make_outer_computation(
             call, task

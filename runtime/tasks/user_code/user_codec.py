@@ -20,7 +20,7 @@ from diamond.compiler.passes.count_memory import count_bytes
 from diamond.dsl.legality.timeline import iter_own_codecs
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.plugins import PluginCodec
+from diamond.dsl.vocabulary.plugins import PluginCodec, describe_common_defaults
 from diamond.runtime.tasks.user_code.digests import Computation
 
 # Two decodings of the same blocks may differ by this share of their norm. It leaves
@@ -49,7 +49,10 @@ def list_codec_code(scheme: Scheme) -> dict[str, Computation]:
         round_trip = functools.partial(_round_trip, term)
         shapes = (jax.ShapeDtypeStruct((NUM_TRIAL_BLOCKS, term.block), jnp.float32),)
         code[f"codec `{format_term(term)}`"] = Computation(
-            round_trip, shapes, probe=Computation(round_trip, shapes)
+            round_trip,
+            shapes,
+            probe=Computation(round_trip, shapes),
+            untraced=describe_common_defaults(term),
         )
     return code
 
