@@ -323,7 +323,9 @@ def _describe_shortage(
         )
     return (
         f"{text}: JAX was initialized before virtual devices could be configured; at "
-        "the top of a plugin or script, make arrays with NumPy and not with `jax.numpy`"
+        "the top of a plugin or script, make arrays with NumPy and not with "
+        "`jax.numpy`; or restart Python or the notebook's kernel, and first call "
+        f'`jax.config.update("jax_num_cpu_devices", {num_needed})`'
     )
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -16,7 +17,7 @@ from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 
 
-def print_next_steps(run_dir: Path) -> None:
+def print_next_steps(run_dir: Path, plugins: Sequence[str] = ()) -> None:
     """Writes the advice for a finished run's latest checkpoint to stderr."""
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.hub.pretrained.omitted import OMITTED
@@ -34,7 +35,7 @@ def print_next_steps(run_dir: Path) -> None:
             )
             return
         scheme, _ = load_text(meta["scheme"])
-        for line in describe_next_steps(scheme, run_dir):
+        for line in describe_next_steps(scheme, run_dir, plugins):
             click.echo(line, err=True)  # A wrapped command could not be pasted.
         if meta.get(OMITTED):
             print_note(
@@ -49,7 +50,9 @@ def print_next_steps(run_dir: Path) -> None:
                 )
 
 
-def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
+def describe_next_steps(
+    scheme: Scheme, run_dir: Path, plugins: Sequence[str] = ()
+) -> list[str]:
     """Returns lines with the commands that use the model in `run_dir`."""
     if find_regime(scheme.model).step_reads_all_rows:
         return []  # The result of such a model is the table that was printed.
@@ -70,7 +73,12 @@ def describe_next_steps(scheme: Scheme, run_dir: Path) -> list[str]:
     else:
         commands["share its weights"] = f"export {run} --to model.safetensors"
     width = max(map(len, commands))
-    lines = [f"  {aim:<{width}}  diamondc {words}" for aim, words in commands.items()]
+    # The stored scheme cannot be read without the plugins that it was trained with.
+    options = "".join(f" --plugin {shlex.quote(name)}" for name in plugins)
+    lines = [
+        f"  {aim:<{width}}  diamondc {words}{options}"
+        for aim, words in commands.items()
+    ]
     return [f"{run_dir} has the model:", *lines]
 
 

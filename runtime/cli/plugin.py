@@ -68,6 +68,10 @@ def _explain_failed_import(name: str, error: Exception) -> str:
 
 def _import_file(file: str) -> None:
     path = Path(file)
+    if path.suffix == ".py" and not path.exists():
+        raise SetupError(
+            f"--plugin {file} does not exist: check its name, and the working directory"
+        )
     if path.suffix != ".py" or not path.is_file():
         advice = "" if path.suffix == ".py" else ", or a name that `import` takes"
         raise SetupError(f"--plugin {file} is not a Python file{advice}")

@@ -160,6 +160,8 @@ def test_the_last_lines_suit_the_model(tmp_path):
     plain, _ = load_text("model mlp { width = 8 }; data digits { batch = 8 }")
     [_, line] = describe_next_steps(plain, RUN)
     assert line.endswith("export runs/crew --to model.safetensors")
+    [_, line] = describe_next_steps(plain, RUN, ["my rule.py", "lab.codecs"])
+    assert line.endswith(".safetensors --plugin 'my rule.py' --plugin lab.codecs")
 
 
 @pytest.mark.slow

@@ -116,7 +116,7 @@ def test_a_file_that_fails_is_told_with_its_line(call, folder, text, words):
 
 def test_a_file_that_is_not_there_is_refused(call):
     code, _, err = call("check", "own.diamond", "--plugin", "word.py")
-    assert code == 2 and "--plugin word.py is not a Python file" in err
+    assert code == 2 and "--plugin word.py does not exist" in err
 
 
 @pytest.fixture

@@ -217,13 +217,14 @@ def join(
                 print_note(f"the full statement: {command}")
             return how
 
+    plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     join_options = JoinOptions(
         root=Path(),
         run_dir=run_dir,
         load=partial(_load_served_scheme, policy=policy),
         ask_consent=ask_consent,
         policies=key_by_ledger(policy, policy_file),
-        plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
+        plugins=digest_plugins(plugin_files),
         timeout=heartbeat_timeout,
         who=f"{agreed_by} as {_name_account()}" if agreed_by else _name_account(),
         descriptions=descriptions,
@@ -252,10 +253,13 @@ def join(
             raise
         print_note("nothing about the data was sent; to take part, join again")
         return
-    print_note(f"up to {format_bytes(num_bytes)} have left this site during the run")
+    print_note(
+        f"up to {format_bytes(num_bytes)} have left this site during the run, with "
+        "headers, handshakes and heartbeats"
+    )
     print_result(name, result, {}, output_format)
     if not parent_pid:
-        print_next_steps(run_dir)
+        print_next_steps(run_dir, plugin_files)
 
 
 def _choose_run_directory(name: str, site: int) -> Path:

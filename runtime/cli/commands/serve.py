@@ -233,6 +233,7 @@ def serve(
                 tensorboard as open_tensorboard,
             )
 
+        plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
         serve_options = ServeOptions(
             root=Path(file).parent,
             run_dir=run_dir,
@@ -249,12 +250,12 @@ def serve(
             may_change=change,
             run=run,
             on_listening=invite_sites,
-            plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
+            plugins=digest_plugins(plugin_files),
             log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,
         )
         study, result = serve_sites(scheme, serve_options, progress)
     print_result(scheme.name, result, study.count_wire_bytes(), output_format)
-    print_next_steps(run_dir)
+    print_next_steps(run_dir, plugin_files)
 
 
 def _list_site_arguments(
