@@ -25,7 +25,12 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import AuditLog, summarize_audit
-from diamond.runtime.federation.site.consent import Earlier, describe_news, list_names
+from diamond.runtime.federation.site.consent import (
+    ONLY_DOWNLOAD,
+    Earlier,
+    describe_news,
+    list_names,
+)
 from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
@@ -270,6 +275,7 @@ def test_a_pipelines_site_is_told_the_worst_first_and_sent_for_no_policy(
 
     def join_run(invitation, name, options, progress):
         shown = describe_run(options.load(text), 1, "a.example:7", None)
+        options.ask_consent(f"some adapters\n  {ONLY_DOWNLOAD}", Earlier(False), "")
         options.ask_consent(shown, Earlier(False), "")
         options.ask_consent(shown, Earlier(True), "")
         raise SetupError("enough")

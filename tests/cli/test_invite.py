@@ -166,7 +166,7 @@ def test_it_says_what_an_empty_machine_would_cost_a_pipeline(call, tmp_path):
     Record(
         meta={"fields": {BLOCKS_FIELD: "1, 1"}}, saved=[CheckpointId(35, "a")]
     ).write(tmp_path)
-    assert "there is no copy yet" in invite()
+    assert "cannot go on unless a first copy" in invite()
     (step := tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
     (step / "MANIFEST.json").write_text("{}")
     assert "all may go back to the copy of step 5" in invite()

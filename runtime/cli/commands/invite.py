@@ -110,12 +110,15 @@ def _describe_cost(run: Path) -> str | None:
         copied_step = max(RunDirectory(run).list_saved_steps(), default=0)
         # A later copy may still be arriving, and may have this site's part already.
         if is_single and copied_step < saved_step:
-            cost = "the run cannot go on, since there is no copy yet"
+            cost = (
+                "the run cannot go on unless a first copy, which may still be "
+                "arriving, has that stage"
+            )
             if copied_step:
                 cost = f"all may go back to the copy of step {copied_step:,}"
             return (
-                f"only this site's run directory has its stage of step {saved_step:,}; "
-                f"if it joins without that directory, {cost}"
+                f"the coordinator has no whole copy of step {saved_step:,}; if this "
+                f"site joins without its run directory, {cost}"
             )
     return None
 

@@ -186,7 +186,7 @@ def join(
             digest_plugins,
         )
         from diamond.runtime.federation.site.compilation_cache import keep_compiled
-        from diamond.runtime.federation.site.consent import Earlier
+        from diamond.runtime.federation.site.consent import ONLY_DOWNLOAD, Earlier
         from diamond.runtime.federation.site.join import join_run
         from diamond.runtime.federation.site.state import JoinOptions
 
@@ -206,8 +206,9 @@ def join(
             is_stage = DATA_IS_READ in text
             # A stage can only decline, so one that has agreed is not warned again.
             is_settled = NO_DATA in summary or (is_stage and earlier.covers)
+            is_download = text.endswith(ONLY_DOWNLOAD)
             # Under `serve --site`, the scheme is the user's own.
-            if policy is None and not (is_settled or parent_pid):
+            if policy is None and not (is_settled or is_download or parent_pid):
                 print_note(as_warning(_STAGE_WARNING if is_stage else _POLICY_WARNING))
             if earlier.covers:
                 return None

@@ -21,6 +21,8 @@ from diamond.runtime.tables.scans import to_scan
 Names = dict[str, list[str]]
 # The audit log says in these words why the user was not asked.
 LOWER_RATE = "by the earlier consent, as only the learning rate is lower"
+# A question ends with this line if its answer lets nothing leave.
+ONLY_DOWNLOAD = "this question is only about the download"
 _NAMES = "the names that leave, in full"
 _NEWS = "changed since this site last agreed"
 _NUMBER = r"\d+(?:\.\d+)?(?:e-\d+)?"

@@ -120,10 +120,14 @@ class ConsentDialog:
             "\n  exact figures follow, and nothing about the data leaves until then"
         )
         heading = text.partition("\n")[0]
-        self.confirm_fetch({path}, text + model, summary=heading + model)
+        self._ask_to_fetch({path}, text + model, summary=heading + model)
 
-    def confirm_fetch(self, paths: set[Path], text: str, summary: str = "") -> None:
-        """Obtains the consent to fetch files or folders, once for all connections."""
+    def confirm_fetch(self, paths: set[Path], text: str) -> None:
+        """Obtains the consent to fetch files or folders, and to nothing else."""
+        self._ask_to_fetch(paths, f"{text}\n  {consent.ONLY_DOWNLOAD}", summary="")
+
+    def _ask_to_fetch(self, paths: set[Path], text: str, summary: str) -> None:
+        """Asks only once for all connections."""
         how = self._ask(text, Earlier(paths <= self._fetch_paths), summary)
         if paths - self._fetch_paths:
             self._audit.add_consent(who=self._who, how=how, text=text)

@@ -27,8 +27,8 @@ from diamond.runtime.system.notes import NoteFn, as_warning
 from diamond.runtime.training.saving.run_directory import open_run
 
 OTHER_RUN = (
-    "{path} has another run: give --out the directory in which this site has joined "
-    "this run before, or else a new one"
+    "{path} has another run: join with --out and a new directory, or the one in which "
+    "this site has joined this run before"
 )
 
 
@@ -101,10 +101,16 @@ def _take_key(
                 "invitation"
             )
         copy_key(invited, source, run.path)
+    # An invitation that was first tried in another run's directory has left only its
+    # key there.
+    earlier = read_site_file(source)
+    if earlier.coordinator not in ("", name_coordinator(invited.fingerprint)):
+        note(f"took the key of this invitation from {source}")
+        return
     note(f"took the key and consent from {source}, which keeps its log")
     copy_consents(source, run.path)
     site_file = read_site_file(run.path)
-    site_file.bytes += read_site_file(source).bytes
+    site_file.bytes += earlier.bytes
     site_file.write(run.path)
 
 

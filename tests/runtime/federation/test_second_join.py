@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
@@ -80,6 +81,14 @@ def test_only_a_new_invitation_leaves_checkpoints_behind(served):
 def test_the_checkpoints_of_another_site_or_run_do_not_hold_a_key(served, mistake):
     train(served, "first", **mistake)
     assert "took the key" in enter(served, "other")
+
+
+@pytest.mark.parametrize("coordinator", [None, "5f"])
+def test_a_key_brings_along_only_what_its_own_run_has_sent(served, coordinator):
+    folder = train(served, "first", site=0, coordinator=coordinator)
+    replace(read_site_file(folder), bytes=10**9).write(folder)
+    assert ("and consent" in enter(served, "other")) == (not coordinator)
+    assert (read_site_file(served.folder / "other").bytes >= 10**9) == (not coordinator)
 
 
 def test_a_useless_key_is_neither_left_nor_taken(served):
