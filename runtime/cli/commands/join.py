@@ -44,6 +44,7 @@ from diamond.runtime.system.stop_signals import raise_on_stop_signals
 MAX_MAIL_BYTES = 2**20
 # The audit log records in these words how a consent was given.
 ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
+_TAKE_PART = "take part?"
 _POLICY_WARNING = "without --policy, this site accepts any scheme"
 # A policy would refuse a pipeline, so its site must not be advised to get one.
 _STAGE_WARNING = (
@@ -212,7 +213,9 @@ def join(
                 print_note(as_warning(_STAGE_WARNING if is_stage else _POLICY_WARNING))
             if earlier.covers:
                 return None
-            how = BY_FLAG if agrees else _ask(earlier.how, text if summary else "")
+            question = "download?" if is_download else _TAKE_PART
+            details = text if summary else ""
+            how = BY_FLAG if agrees else _ask(earlier.how, details, question)
             if summary:
                 command = shlex.join(["diamondc", "audit", str(run_dir)])
                 print_note(f"the full statement: {command}")
@@ -283,11 +286,11 @@ def _claim_memory(is_local: bool) -> None:
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
 
 
-def _confirm(details: str) -> bool:
-    """Asks whether to take part, and shows any `details` on request."""
+def _confirm(details: str, question: str = _TAKE_PART) -> bool:
+    """Asks a question, and shows any `details` on request."""
     if not details:
-        return click.confirm("\ntake part?", err=True)
-    question = "\ntake part? [y/N, or d for the details]"
+        return click.confirm(f"\n{question}", err=True)
+    question = f"\n{question} [y/N, or d for the details]"
     while True:
         answer = click.prompt(question, default="n", show_default=False, err=True)
         match answer.strip().lower():
@@ -299,12 +302,12 @@ def _confirm(details: str) -> bool:
                 click.echo(details, err=True)
 
 
-def _ask(earlier_how: str | None, details: str = "") -> str:
+def _ask(earlier_how: str | None, details: str = "", question: str = _TAKE_PART) -> str:
     """Returns how the site agrees without --yes, or raises `DeclinedError`."""
     from diamond.runtime.federation.messages.protocol import DeclinedError
 
     if sys.stdin is not None and sys.stdin.isatty():
-        if not _confirm(details):
+        if not _confirm(details, question):
             raise DeclinedError("declined; nothing about the data was sent")
         return ASKED
     # Without a terminal, as when a service starts `join`, nobody can be asked, and the

@@ -105,8 +105,8 @@ def obtain_adapters(state: SiteState, fetcher: Fetcher, scheme: Scheme) -> None:
         state.dialog.confirm_fetch(
             {path},
             f"the run starts from adapters of {size}, to be fetched from the "
-            f"coordinator into {str(path)!r}\n  please stay: the question about the "
-            "run follows once it is planned",
+            f"coordinator into {str(path)!r}\n  the run is planned with them, so any "
+            "question about it comes afterwards",
         )
         fetcher.fetch_folder(path, listing, source=ADAPTERS_FOLDER)
     is_complete = all((path / file).is_file() for file in listing)

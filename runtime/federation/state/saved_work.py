@@ -14,7 +14,7 @@ waits for as long as `SavedWork.find_unaccepted_loss` finds a step that an earli
 would cost. A person accepts the loss with a new invitation, or with `--change`.
 
 Three kinds of step go without asking: one that is rotated out by later ones, one that
-its site has found damaged, and one whose saving a failure has cut short.
+its only holder has found damaged, and one whose saving a failure may have cut short.
 """
 
 import hmac
@@ -208,16 +208,20 @@ class SavedWork:
         new_sites = set() if needs_change else self._authority.list_new()
 
         def find_open_loss(loss: Loss, num_missing: int) -> Loss | None:
-            """Returns the loss with the sites to ask, or None if the part is gone."""
-            is_accepted = all(site in held for site in loss.sites) and any(
+            """Returns the loss with the sites to ask, or None if the part is gone.
+
+            The part would be of use if `num_missing` more sites brought it.
+            """
+            is_explained = all(site in held for site in loss.sites) and any(
                 site in new_sites or CheckpointId(loss.step, DAMAGED) in held[site]
                 for site in loss.sites
             )
-            if not is_accepted:
+            if not is_explained:
                 return loss
             # One site's invitation or damage says nothing of another site's directory.
-            # A site with only older steps was away, but one that has saved before and
-            # now has nothing may have joined in the wrong place.
+            # A site that has saved before and now has nothing may have joined in the
+            # wrong place. One with only older steps is taken to have been away, since
+            # the record does not say which sites have saved a step.
             empty = [x for x in loss.sites if not held[x] and x not in new_sites]
             return Loss(loss.step, empty) if len(empty) >= num_missing else None
 
