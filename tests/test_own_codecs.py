@@ -15,11 +15,13 @@ from diamond.compiler.cost.codecs import find_codec_cost
 from diamond.compiler.exchange.registry import make_codec
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.comparison.curves import has_seeded_exchanges
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.reference import ReferenceEngine, noise
 from diamond.runtime.tasks.user_code.digests import Likeness, compare_code, digest_code
 from diamond.runtime.tasks.user_code.user_codec import (
-    check_own_codecs,
     describe_own_codecs,
     list_codec_code,
 )
@@ -312,8 +314,32 @@ def test_random_numbers_follow_the_seed_and_are_not_repeated_by_layer():
         "compression = natural", size=2, train="offload = parameters", model=TRANSFORMER
     )
     assert has_seeded_exchanges(scheme)
-    with pytest.raises(ValueError, match="uses its key"):
-        check_own_codecs(scheme)
+    with pytest.raises(InvalidSchemeError, match="uses its key"):
+        _ = open_session(scheme, Path(), engine=None).plan
+
+
+def open_stages(stage_codec, replicas_codec="none"):
+    scheme, _ = load_text(f"""
+        {TRANSFORMER}
+        mesh {{ team = 2; site = 2 }}
+        replicas over team {{ compression = {replicas_codec} }}
+        parallelism {{
+          pipeline(microbatches = 2, compression = {stage_codec}) over site
+        }}
+    """)
+    return open_joined_session(find_hosted_pipeline(scheme), Path())
+
+
+def test_replicas_of_hosted_stages_may_have_a_codec_that_uses_its_key():
+    assert [*open_stages("none", "natural").code_digests] == ["codec `natural`"]
+
+
+def test_the_codec_between_hosted_stages_is_checked_and_recognized():
+    define(send_all)
+    assert [*open_stages("mine").code_digests] == ["codec `mine`"]
+    define(lambda blocks, key: blocks / jnp.abs(blocks).max(axis=1, keepdims=True))
+    with pytest.raises(InvalidSchemeError, match="a block of zeros"):
+        open_stages("mine")
 
 
 @pytest.mark.parametrize("name", ["topk", "rotated"])

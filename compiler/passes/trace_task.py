@@ -19,6 +19,7 @@ import jax
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.exchange.contract import ExchangeContext
+from diamond.compiler.exchange.own_codec import make_codec_error, make_own_codec
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.registry import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
@@ -55,7 +56,7 @@ from diamond.dsl.legality.parallelism.dims import (
     check_parameters,
     resolve_dim_names,
 )
-from diamond.dsl.legality.timeline import iter_phases
+from diamond.dsl.legality.timeline import iter_own_codecs, iter_phases
 from diamond.dsl.vocabulary import AllReduce, Scheme, Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.traits import optimizes_at_server
@@ -116,6 +117,7 @@ def plan_scheme(
         ValueError: If the batch cannot be split evenly, or the task does not support
             the requested parallelism.
     """
+    _check_random_codecs(scheme)
     batch_size = next(iter(batch_shapes.values())).shape[0]
     plan = begin_plan(scheme, batch_size, task.site_examples)
     plan = follow_rate(plan, task.optimizer_traits.learning_rate)
@@ -137,6 +139,19 @@ def plan_scheme(
     pooled = {a: t.name.rpartition(".")[2] for t in plan.traffic for a in t.axes}
     raise_findings(check_pooled_values(scheme, pooled))
     return run_passes(scheme, plan, part_of)
+
+
+def _check_random_codecs(scheme: Scheme) -> None:
+    """Rejects a plugin's codec that would draw the same numbers for every layer."""
+    if scheme.train.offload != "parameters":
+        return
+    for _, term in iter_own_codecs(scheme):
+        if make_own_codec(term).is_random:
+            raise make_codec_error(
+                term,
+                "`encode` uses its key, which `offload = parameters` would repeat for "
+                "each layer: use `offload = optimizer`",
+            )
 
 
 def _check_coded(plan: Plan) -> None:

@@ -48,6 +48,7 @@ from diamond.runtime.tasks.lengths import convert_lengths
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_code.digests import Likeness, compare_code
 from diamond.runtime.tasks.user_code.model_inputs import CALL, describe_call
+from diamond.runtime.tasks.user_code.user_codec import check_own_codecs, list_codec_code
 from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.training.session import Session
@@ -236,7 +237,14 @@ def open_joined_session(hosted: HostedPipeline, root: Path, **options: Any) -> S
     by_blocks = replace(scheme, train=replace(scheme.train, offload="parameters"))
     session = open_session(by_blocks, root, engine=None, **options)
     train = replace(session.scheme.train, offload=scheme.train.offload)
-    return replace(session, scheme=replace(session.scheme, train=train))
+    # The joined scheme has no pipeline, and so lacks the codec between the stages.
+    with wrap_value_errors():
+        check_own_codecs(hosted.scheme)
+    return replace(
+        session,
+        scheme=replace(session.scheme, train=train),
+        hosted_code=list_codec_code(hosted.scheme),
+    )
 
 
 def _open_gradients(

@@ -126,6 +126,8 @@ class Session:
         root: The directory that the scheme's paths are relative to.
         place: The place from which `data` goes on, if checkpoints are to record it.
         parts: The user's own parts of `task`, including those from plugins.
+        hosted_code: The user's code in a pipeline that `scheme` leaves out, since its
+            stages have hosts of their own.
     """
 
     scheme: Scheme
@@ -144,6 +146,7 @@ class Session:
     root: Path = Path()
     place: Place | None = None
     parts: UserParts = field(default=NO_USER_PARTS, repr=False)
+    hosted_code: Mapping[str, Computation] = field(default_factory=dict, repr=False)
 
     @property
     def regime(self) -> Regime:
@@ -179,7 +182,8 @@ class Session:
 
     @cached_property
     def _own_code(self) -> dict[str, Computation]:
-        return list_own_code(self.scheme, self.task, self.parts, self.row_shapes)
+        code = list_own_code(self.scheme, self.task, self.parts, self.row_shapes)
+        return {**code, **self.hosted_code}
 
     def estimate_activations(self) -> Plan:
         """Returns the plan with an estimate of the memory of activations."""

@@ -31,15 +31,9 @@ _NUM_SAMPLES = 2**14
 
 
 def check_own_codecs(scheme: Scheme) -> None:
-    """Raises `ValueError` if a plugin's codec cannot work in the scheme."""
+    """Raises `ValueError` if a plugin's codec in the scheme decodes wrong values."""
     for term in dict.fromkeys(term for _, term in iter_own_codecs(scheme)):
         _check_values(term)
-        if scheme.train.offload == "parameters" and make_own_codec(term).is_random:
-            raise make_codec_error(
-                term,
-                "`encode` uses its key, which `offload = parameters` would repeat for "
-                "each layer: use `offload = optimizer`",
-            )
 
 
 def list_codec_code(scheme: Scheme) -> dict[str, Computation]:
