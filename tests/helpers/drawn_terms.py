@@ -106,22 +106,25 @@ def draw_term_with(kind: str, feature: str, *, is_hosted: bool = False) -> Schem
     for _ in range(100):
         scheme = draw_with(feature, rng.randrange(10**6), is_hosted=is_hosted)
         others = [each for each in KINDS if each != kind and rng.random() < 0.3]
-        scheme = add_terms(rng, scheme, others)
+        adders = KINDS | ({"codec": _add_aligned_codec} if is_hosted else {})
+        scheme = add_terms(rng, scheme, others, adders)
         changed = add_terms(rng, scheme, [kind])
         if (
             changed != scheme
             and feature in list_features(changed)
-            and (not is_hosted or can_host_stages(changed))
+            and (not is_hosted or (can_host_stages(changed) and _is_aligned(changed)))
         ):
             return changed
     raise AssertionError(f"no legal scheme has both {kind} and {feature}")
 
 
-def add_terms(rng: random.Random, scheme: Scheme, kinds: Iterable[str]) -> Scheme:
+def add_terms(
+    rng: random.Random, scheme: Scheme, kinds: Iterable[str], adders: Any = None
+) -> Scheme:
     """Gives a scheme a term of each kind for which a few tries find a legal place."""
     for kind in kinds:
         for _ in range(5):
-            changed = KINDS[kind](rng, scheme)
+            changed = (adders or KINDS)[kind](rng, scheme)
             if changed != scheme and _is_legal(changed):
                 scheme = changed
                 break
@@ -130,6 +133,16 @@ def add_terms(rng: random.Random, scheme: Scheme, kinds: Iterable[str]) -> Schem
 
 def _is_legal(scheme: Scheme) -> bool:
     return not any(finding.severity == "error" for finding in iter_findings(scheme))
+
+
+def _is_aligned(scheme: Scheme) -> bool:
+    """Returns whether the replicas' codecs round alike on hosts and on the mesh.
+
+    A hosted stage encodes its own tensors, and the mesh those of all stages together.
+    They agree only if no block of eight values spans two layers.
+    """
+    codecs = (x.value for y in scheme.replicas for x in list_phases(y.compression))
+    return scheme.model.width % 8 == 0 or not any(hasattr(x, "block") for x in codecs)
 
 
 def _draw_codec(rng: random.Random, scheme: Scheme, family: str) -> Any:
@@ -175,6 +188,13 @@ def _add_codec(rng: random.Random, scheme: Scheme) -> Scheme:
     codec = replace(
         _draw_codec(rng, scheme, "compression"), feedback=rng.random() < 0.7
     )
+    return _replace_last_phase(rng, scheme, "compression", lambda _: codec)
+
+
+def _add_aligned_codec(rng: random.Random, scheme: Scheme) -> Scheme:
+    """Adds a codec with blocks of eight and no random numbers, for `_is_aligned`."""
+    text = rng.choice(("largest(keep = 3, block = 8)", "own_int8(block = 8)"))
+    codec = replace(parse_term("compression", text), feedback=rng.random() < 0.7)
     return _replace_last_phase(rng, scheme, "compression", lambda _: codec)
 
 

@@ -25,6 +25,7 @@ from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.saving.saved_weights import read_weights
 from tests.helpers.threads import MortalThreads
 
@@ -124,7 +125,8 @@ class Run(NamedTuple):
         for name, leaf in weights.items():
             found = saved[name.replace("/", ".")]
             np.testing.assert_allclose(found, leaf, rtol=0, atol=BOUND, err_msg=name)
-        metrics = program.evaluate(state, session.data.held_out())
+        engine = MeshEngine(program, session.data)
+        metrics, _ = engine.evaluate(state, session.data.held_out())
         assert self.select("measured")[-1]["metrics"] == pytest.approx(metrics, BOUND)
         if and_reference:
             self._assert_equal_to_reference(session, program.member_params(state, 0))
