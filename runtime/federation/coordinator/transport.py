@@ -20,7 +20,7 @@ import secrets
 import time
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
@@ -377,17 +377,21 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
         """Stores the record once training has changed it."""
         self._gateway.save_record()
 
-    def _record_checkpoint(self, step: int, history: str, best: int | None) -> None:
-        """Records a checkpoint, beside which the sites keep that of step `best`."""
+    def _record_checkpoint(
+        self, step: int, history: str, best: int | None, savers: Collection[int] = ()
+    ) -> None:
+        """Records a checkpoint, beside which the sites keep that of step `best`.
+
+        Unless its `savers` are known, all sites that train are taken to have it.
+        """
         if CheckpointId(step, history) == self._withdrawn:
             return
         self._warn_if_unevaluated(self._record.saved_step)
         every = self._spec.session.scheme.train.archive
         self._record.add_saved(step, history, best, every)
         self._save_record()
-        if savers := [
-            x.connection.site for x in self._members.values() if x.is_training
-        ]:
+        training = [x.connection.site for x in self._members.values() if x.is_training]
+        if savers := savers or training:
             self._gateway.saved_work.note_checkpoint(savers)
 
     def _follow_up(self, member: int) -> None:

@@ -528,7 +528,9 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             assert history is not None
             if is_complete:
                 if not save.is_restored:
-                    self._record_checkpoint(step, history, self._controller.best_step)
+                    # A team that is catching up counts as training, but has not saved.
+                    best = self._controller.best_step
+                    self._record_checkpoint(step, history, best, save.savers)
                 self._deliveries.append((min(save.savers), Saved(step)))
             if self._checkpoints.pending:
                 self._policy.suspend_clock()
