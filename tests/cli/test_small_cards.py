@@ -22,7 +22,9 @@ def compile_cards(*arguments):
 
 def test_stages_need_what_is_estimated_and_widen_in_little_time():
     arguments = "--layers", "4", "--stages", "2", "--device", "rtx3090", "--widening"
-    first, last = compile_cards("70B", *arguments)
+    # With a single sequence in a microbatch, XLA copies each bf16 kernel to join it to
+    # its adapter's factor. That takes as long as widening, and would hide it.
+    first, last = compile_cards("70B", *arguments, "--set", "data.batch=32")
     assert last["compiled"].keys() == {
         "start",
         "backward",
