@@ -20,7 +20,7 @@ import secrets
 import time
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
@@ -275,6 +275,7 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
                 best = self._controller.best_step
                 self._record_checkpoint(step, self._record.history, best)
                 self._controller.record_save(step)
+                self._gateway.saved_work.note_holders(holders[checkpoint])
 
     def _receive_repeat(self, member: int, site: MemberT, message: Repeat) -> None:
         """Passes on a request to repeat steps, unless the site keeps asking."""
@@ -377,22 +378,20 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
         """Stores the record once training has changed it."""
         self._gateway.save_record()
 
-    def _record_checkpoint(
-        self, step: int, history: str, best: int | None, savers: Collection[int] = ()
-    ) -> None:
-        """Records a checkpoint, beside which the sites keep that of step `best`.
-
-        Unless its `savers` are known, all sites that train are taken to have it.
-        """
+    def _record_checkpoint(self, step: int, history: str, best: int | None) -> None:
+        """Records a checkpoint, beside which the sites keep that of step `best`."""
         if CheckpointId(step, history) == self._withdrawn:
             return
         self._warn_if_unevaluated(self._record.saved_step)
         every = self._spec.session.scheme.train.archive
         self._record.add_saved(step, history, best, every)
         self._save_record()
-        training = [x.connection.site for x in self._members.values() if x.is_training]
-        if savers := savers or training:
+        if savers := self._list_savers():
             self._gateway.saved_work.note_checkpoint(savers)
+
+    def _list_savers(self) -> list[int]:
+        """Returns the sites that may have written the checkpoint that is recorded."""
+        return [x.connection.site for x in self._members.values() if x.is_training]
 
     def _follow_up(self, member: int) -> None:
         """Reports the run's end once every site that was told to end has done so."""

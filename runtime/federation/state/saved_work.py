@@ -246,6 +246,10 @@ class SavedWork:
         if self._record.saved and self._record.saved[-1] in saved:
             self._authority.mark_saved([site])
 
+    def note_holders(self, sites: Collection[int]) -> None:
+        """Notes that `sites` have a step of this run, and so accept no later loss."""
+        self._authority.mark_saved(sites)
+
     def note_checkpoint(self, sites: Collection[int]) -> None:
         """Notes that `sites` have saved a step, whose loss nobody has accepted."""
         self._accepts_loss = False

@@ -161,6 +161,12 @@ def test_an_unrecorded_step_counts_if_enough_sites_have_it(held, saved, open_rep
     assert replicas.record.saved_step in replicas.controller.saved_steps
 
 
+def test_the_holders_of_an_unrecorded_step_are_no_longer_new(open_replicas):
+    authority = open_replicas(["9a", "9a", "6a"]).gateway.authority
+    calls = authority.mark_saved.call_args_list
+    assert {site for call in calls for site in call.args[0]} == {0, 1}
+
+
 @pytest.mark.parametrize("is_reported_first", [False, True])
 @pytest.mark.parametrize(
     ("step", "found_at", "is_damaged", "last"),

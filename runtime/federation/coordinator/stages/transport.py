@@ -261,6 +261,8 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             if checkpoint not in saved:
                 return
             self.best.note_saved(site.connection.site, checkpoint.step)
+        if site.lacking:
+            self._gateway.saved_work.note_holders([site.connection.site])
         site.best = site.lacking = None
         site.is_idle = False
         while site.kept_back:
@@ -528,14 +530,17 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             assert history is not None
             if is_complete:
                 if not save.is_restored:
-                    # A team that is catching up counts as training, but has not saved.
-                    best = self._controller.best_step
-                    self._record_checkpoint(step, history, best, save.savers)
+                    self._record_checkpoint(step, history, self._controller.best_step)
                 self._deliveries.append((min(save.savers), Saved(step)))
             if self._checkpoints.pending:
                 self._policy.suspend_clock()
             else:
                 self._policy.note_pause(save.seconds, self.now())
+
+    def _list_savers(self) -> list[int]:
+        """Leaves out the sites that still wait for their stage, and have nothing."""
+        waiting = {x.connection.site for x in self._members.values() if x.lacking}
+        return [site for site in super()._list_savers() if site not in waiting]
 
     def _save_record(self) -> None:
         """Also stores the record backup that goes with the copies."""

@@ -50,8 +50,10 @@ class Group:
             list_sites=lambda: range(4),
             **dict.fromkeys(("hold", "count_queued", "is_stalled"), lambda *_: 0),
         )
+        self.savers = set()
+        authority = MagicMock(list_new=set, mark_saved=self.savers.update)
         gateway.saved_work = SavedWork(
-            gateway.record, MagicMock(list_new=set), accepts_loss=False, note=print
+            gateway.record, authority, accepts_loss=False, note=print
         )
         gateway.drop_if_hung = lambda *_: None
         gateway.receive = lambda _: self._events.popleft() if self._events else None
@@ -153,6 +155,19 @@ def test_a_newcomer_does_not_skip_the_steps_of_a_team_that_is_lost(monkeypatch):
     group.wait(100)
     given = group.told[3].instruction
     assert (given.step, given.restores, given.catches_up) == (2, True, False)
+
+
+def test_a_newcomer_has_saved_only_once_its_stage_has_arrived(monkeypatch):
+    group = Group(monkeypatch, empty=[3])
+    group.wait(100)
+    group.step(0)
+    for site in (0, 1):
+        group.say(site, Saved(3))
+    assert group.connections[1].saved[-1].step == 3
+    assert {0, 1} <= group.savers and 3 not in group.savers
+    group.connections[3].saved = [SAVED]
+    group.wait()
+    assert 3 in group.savers
 
 
 @pytest.mark.parametrize(("lost", "is_repeated"), [(3, False), (1, True)])
