@@ -316,6 +316,8 @@ def test_random_numbers_follow_the_seed_and_are_not_repeated_by_layer():
     assert has_seeded_exchanges(scheme)
     with pytest.raises(InvalidSchemeError, match="uses its key"):
         _ = open_session(scheme, Path(), engine=None).plan
+    with pytest.raises(InvalidSchemeError, match="uses its key"):
+        open_session(scheme, Path(), engine="reference").make_reference_engine()
 
 
 def open_stages(stage_codec, replicas_codec="none"):

@@ -117,7 +117,7 @@ def plan_scheme(
         ValueError: If the batch cannot be split evenly, or the task does not support
             the requested parallelism.
     """
-    _check_random_codecs(scheme)
+    check_random_codecs(scheme)
     batch_size = next(iter(batch_shapes.values())).shape[0]
     plan = begin_plan(scheme, batch_size, task.site_examples)
     plan = follow_rate(plan, task.optimizer_traits.learning_rate)
@@ -141,7 +141,7 @@ def plan_scheme(
     return run_passes(scheme, plan, part_of)
 
 
-def _check_random_codecs(scheme: Scheme) -> None:
+def check_random_codecs(scheme: Scheme) -> None:
     """Rejects a plugin's codec that would draw the same numbers for every layer."""
     if scheme.train.offload != "parameters":
         return

@@ -16,7 +16,11 @@ import jax
 
 from diamond.compiler.passes.check_rules import has_traced_rules
 from diamond.compiler.passes.run_passes import verify_tensors
-from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
+from diamond.compiler.passes.trace_task import (
+    check_random_codecs,
+    list_tensors,
+    plan_scheme,
+)
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certificate.certify import Certificate, CertificateError
@@ -266,6 +270,7 @@ class Session:
         """Builds the NumPy implementation of the scheme."""
         verify_tensors(self.scheme, list_tensors(self.task))
         with wrap_value_errors():
+            check_random_codecs(self.scheme)
             if has_traced_rules(self.scheme):  # Only planning checks those.
                 plan_scheme(self.scheme, self.task, self.step_shapes)
             return ReferenceEngine(self.scheme, self.task)
