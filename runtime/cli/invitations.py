@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network.addresses import Address, parse_address
@@ -102,11 +103,14 @@ def describe_invitations(
         elif invited := authority.offer(site, _choose_expiry(), address):
             day = time.strftime("%Y-%m-%d", time.localtime(authority.find_expiry(site)))
             lines += ["", f"send this privately to {subject}; it expires on {day}:"]
-            lines.append(f"diamondc join {format_invitation(invited)}")
+            code = format_invitation(invited)
+            lines.append(format_join_line(code, run_dir=run_dir, site=site))
             targets.append(parse_address(invited.address))
         else:
             lines.append(f"{subject} has an invitation; to replace it: {command}")
     if targets:
+        if needs := explain_join_lines(run_dir):
+            lines += ["", needs]
         lines += ["", _describe_targets(targets, is_chosen=address is not None), ""]
     return lines
 

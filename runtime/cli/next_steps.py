@@ -13,6 +13,7 @@ from diamond.dsl.vocabulary import Scheme, Transformer
 from diamond.dsl.vocabulary.data import Chats, Text
 from diamond.dsl.vocabulary.hub.imported import get_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.cli.join_line import format_program
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 
@@ -75,8 +76,9 @@ def describe_next_steps(
     width = max(map(len, commands))
     # The stored scheme cannot be read without the plugins that it was trained with.
     options = "".join(f" --plugin {shlex.quote(name)}" for name in plugins)
+    program = format_program()
     lines = [
-        f"  {aim:<{width}}  diamondc {words}{options}"
+        f"  {aim:<{width}}  {program} {words}{options}"
         for aim, words in commands.items()
     ]
     return [f"{run_dir} has the model:", *lines]

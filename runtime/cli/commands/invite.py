@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.lock import find_owner
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -79,6 +80,11 @@ def invite(
         f"connects to {target}"
     )
     print_note(time.strftime("it expires on %Y-%m-%d %H:%M UTC", time.gmtime(expires)))
+    if needs := explain_join_lines(run):
+        print_note("without a Python environment, the site runs:")
+        # A wrapped command could not be pasted.
+        click.echo(format_join_line("INVITATION", run_dir=run, site=site), err=True)
+        print_note(needs)
     if cost := _describe_cost(run):
         print_note(as_warning(cost))
     if address is not None:

@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
+from diamond.runtime.cli.join_line import PROGRAM, format_program
 from diamond.runtime.cli.next_steps import print_next_steps
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.own_site import PARENT_ENV, name_site_directory
@@ -175,6 +176,9 @@ def join(
     name, route = invited.name, describe_route(parse_address(invited.address))
     if invited.site_name:
         print_note(f"this invitation is for {invited.site_name}")
+    if not parent_pid and (program := format_program()) != PROGRAM:
+        # A wrapped command could not be pasted.
+        click.echo(f"where a message says `{PROGRAM}`, type: {program}", err=True)
     print_note(f"connecting to {invited.address} {route}")
     policy = load_policy(policy_file)
     progress = open_progress(sys.stderr)
