@@ -52,6 +52,10 @@ class Disk:
         """
         return []
 
+    def list_incomplete(self, checkpoints: Path) -> list[int]:
+        """Returns the steps of which `fetch` can download arrays, but no manifest."""
+        return []
+
     def hold(self, peers: Peers, note: NoteFn) -> AbstractContextManager[None]:
         """Returns a context at whose end all that was written in it is durable.
 

@@ -56,6 +56,7 @@ from diamond.runtime.storage.run_layout import (
     MANIFEST_FILE,
     RUN_INFO_FILE,
     SENT_RECORD_FILE,
+    parse_step_name,
 )
 from diamond.runtime.system.background import map_in_background
 from diamond.runtime.system.notes import NoteFn
@@ -174,6 +175,21 @@ class BucketCopy(Disk):
         """Returns the shards that the bucket has of a checkpoint."""
         prefix = checkpoint.relative_to(self._folder).as_posix()
         return [x[len(prefix) + 1 :] for x in self._bucket.list_all(f"{prefix}/state")]
+
+    def list_incomplete(self, checkpoints: Path) -> list[int]:
+        """Returns the steps of which the bucket has shards, but no manifest."""
+        prefix = checkpoints.relative_to(self._folder).as_posix()
+        steps = []
+        for name in self._bucket.list_folder(prefix)[1]:
+            path = self._folder / name
+            step = parse_step_name(path.name)
+            if step is None or (path / MANIFEST_FILE).exists():
+                continue
+            # A step that the copy has just renamed is still whole in the bucket.
+            is_whole = self._bucket.find(f"{name}/{MANIFEST_FILE}")
+            if not is_whole and f"{name}/state" in self._bucket.list_folder(name)[1]:
+                steps.append(step)
+        return steps
 
     @contextlib.contextmanager
     def hold(self, peers: Peers, note: NoteFn) -> Iterator[None]:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.checkpoints import frozen, manifest
+from diamond.runtime.checkpoints import frozen, manifest, unfinished
 from diamond.runtime.failures import Failure, SetupError, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import (
@@ -47,8 +47,11 @@ def copy_checkpoint(checkpoint: Path, run: RunDirectory, **meta: Any) -> None:
         if name := frozen.read_reference(saved).directory:
             share_folder(origin.checkpoints / name, run.checkpoints / name)
         target = run.checkpoints / checkpoint.name
+        run.checkpoints.mkdir(parents=True, exist_ok=True)
+        unfinished.mark(target)
         _share_arrays(checkpoint, target)
         manifest.write_manifest(replace(saved, meta=saved.meta | meta), target)
+        unfinished.unmark(target)
 
 
 def share_folder(source: Path, target: Path) -> None:

@@ -5,6 +5,7 @@
         state/          arrays, written by Orbax
         MANIFEST.json   checksums, renamed into place last to commit the step
       frozen-*/         the frozen weights that the steps share: see `frozen.py`
+      .*.partial        a write or deletion is under way: see `unfinished.py`
 
 In a multi-process run, every process writes its own shards, and rank 0 does all other
 file operations, unless each has a copy of its own (`buckets/homes.py`). The caller must
@@ -26,7 +27,13 @@ from typing import Any
 
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.runtime.checkpoints import frozen, leaves, manifest, orbax_writer
+from diamond.runtime.checkpoints import (
+    frozen,
+    leaves,
+    manifest,
+    orbax_writer,
+    unfinished,
+)
 from diamond.runtime.checkpoints.io_errors import wrap_io_errors
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import (
@@ -41,8 +48,12 @@ from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.frozen_check import check_frozen
 from diamond.runtime.processes.peers import gather_results
 from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import ARCHIVED, MAX_TO_KEEP
+from diamond.runtime.storage.run_layout import ARCHIVED, MAX_TO_KEEP, parse_step_name
 from diamond.runtime.storage.visibility import is_listed, refresh
+
+_NO_MANIFEST = (
+    f"it lacks its {manifest.NAME}; to use it, restore that file and its name"
+)
 
 
 class AllCorruptError(RunError):
@@ -94,8 +105,8 @@ class CheckpointStore(CheckpointReader):
     def recover(self, init: Callable[[], Any] | None = None) -> int | None:
         """Cleans up after a crash and finds the step to resume from.
 
-        Deletes incomplete saves. Corrupt steps newer than the result are renamed to
-        `step-NNNNNNNN.damaged`, with a warning.
+        Deletes incomplete saves. Corrupt steps newer than the result, and any that have
+        lost their manifest, are renamed to `step-NNNNNNNN.damaged`, with a warning.
 
         Args:
             init: Returns the initial state, from which damaged frozen weights are
@@ -158,10 +169,11 @@ class CheckpointStore(CheckpointReader):
     def _recover(self) -> int | None:
         with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
             files.make_directory(self.directory)
+            self._discard_incomplete()
             for step in list(self._iter_steps()):
                 path = self.path(step)
-                if not self._is_complete(step):
-                    _discard_step(path)
+                if self._is_complete(step):  # A crash may have followed the commit.
+                    unfinished.unmark(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
                     self.quarantine(step, f"{path}: {files.NOT_A_DIRECTORY}")
         try:
@@ -306,14 +318,20 @@ class CheckpointStore(CheckpointReader):
 
         def make_directory() -> None:
             self._home.check_held()
+            if parse_step_name(path.name) is not None and unfinished.lacks_manifest(
+                path
+            ):
+                self.quarantine(content.step, _NO_MANIFEST)
             _delete_step(path)  # An interrupted save may have left files behind.
             files.make_directory(path)
+            unfinished.mark(path)
 
         def commit() -> None:
             records = self._record_files(path)
             if cancelled and cancelled.is_set():
                 raise RunError(f"writing {path} was cancelled")
             manifest.write_manifest(replace(content, files=records), path)
+            unfinished.unmark(path)
 
         self._peers.run_on_first(make_directory)
         refresh(path / STATE_DIR)
@@ -385,10 +403,26 @@ class CheckpointStore(CheckpointReader):
             _discard_step(self.path(step))
 
     def discard_incomplete(self) -> None:
-        """Deletes what failed saves have left."""
+        """Deletes what failed saves have left, and renames other incomplete steps."""
         with wrap_io_errors(f"{self.directory} cannot be used"):
-            for step in set(self._iter_steps()).difference(self.all_steps()):
-                self.discard(step)
+            self._discard_incomplete()
+
+    def _discard_incomplete(self) -> None:
+        for step in self.list_without_manifest():
+            self.quarantine(step, _NO_MANIFEST)
+        for step in set(self._iter_steps()).difference(self.all_steps()):
+            _discard_step(self.path(step))
+
+    def list_without_manifest(self) -> list[int]:
+        """Returns the steps that lack their manifest, unless a crash explains that."""
+        steps = [
+            x for x in self._iter_steps() if unfinished.lacks_manifest(self.path(x))
+        ]
+        if in_bucket := self._home.list_incomplete(self.directory):
+            complete = self.all_steps()
+            has_archive = any(map(self._is_archived, complete))
+            steps += unfinished.select_unexplained(in_bucket, complete, has_archive)
+        return sorted(set(steps))
 
     def _rotate(self, step: int, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""
@@ -401,13 +435,15 @@ class CheckpointStore(CheckpointReader):
                 and not self._is_archived(old_step)
             ):
                 _discard_step(self.path(old_step))
-        # A step whose manifest is corrupt or unreadable may need any frozen weights.
+        # A step without a readable manifest may need any frozen weights.
         with contextlib.suppress(SetupError, CorruptCheckpointError):
             for path in list(self.directory.glob("frozen-*")):
                 is_ours = frozen.DIRECTORY_PATTERN.fullmatch(path.name)
                 if is_ours and path.name not in self._list_references():
                     for file in self.directory.glob(f"step-*/{manifest.NAME}"):
                         manifest.read_manifest(file.parent)
+                    for renamed in self.directory.glob("step-*.damaged*"):
+                        manifest.read_manifest(renamed)
                     _discard_step(path)
 
     def _is_archived(self, step: int) -> bool:
@@ -498,6 +534,7 @@ def _delete_step(path: Path) -> None:
     """Deletes the files that a store wrote for a step, leaving any others in place."""
     if path.is_symlink() or not path.is_dir():
         return
+    unfinished.mark(path)
     # The manifest goes first, so that a half-deleted step is incomplete, not corrupt.
     (path / manifest.NAME).unlink(missing_ok=True)
     for partial in path.glob(f"*{files.PARTIAL_SUFFIX}"):
@@ -510,3 +547,4 @@ def _delete_step(path: Path) -> None:
             shutil.rmtree(entry)
     with contextlib.suppress(OSError):  # Not empty: the user has added files.
         path.rmdir()
+    unfinished.unmark(path)

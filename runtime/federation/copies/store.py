@@ -122,7 +122,7 @@ class CopyStore:
         try:
             self.writer.save(step, layouts, iter_arrays(), self.meta | about)
         finally:
-            self.checkpoints.discard_incomplete()
+            self._spec.job.store.checkpoints.discard_incomplete()
             self._refresh()
 
     def write_inputs(

@@ -48,6 +48,7 @@ from diamond.runtime.training.metrics import (
     NullMetricsLog,
     Record,
 )
+from diamond.runtime.training.saving.lost_steps import check_complete, report_lost_steps
 from diamond.runtime.training.saving.places import (
     check_place,
     measure_batch,
@@ -238,6 +239,7 @@ def find_start(
         SetupError: If the run cannot go on from that checkpoint.
         RunError: If all checkpoints are corrupt.
     """
+    store.peers.run_on_first(lambda: check_complete(store))
     source, step = store, store.recover(init)
     saved = store.read_meta(step)
     if (checkpoint := schedule.branch_from) and step is not None:
@@ -257,6 +259,9 @@ def find_start(
     if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):
         warn_of_new_split(start.saved_scheme, start.current_scheme, saved, note)
     store.load_checksums()
+    store.peers.run_on_first(
+        lambda: report_lost_steps(store, schedule.checkpoint_every)
+    )
     return start, source
 
 

@@ -431,3 +431,17 @@ def test_a_child_process_finds_the_home_of_its_parents_copy(memory, monkeypatch,
     module = importlib.import_module(f"diamond.runtime.cli.commands.{name}")
     [out] = (x for x in getattr(module, name).params if x.name == "out")
     assert core_homes.find_home(out.type.convert(str(copy), out, None)).url == URL
+
+
+def test_steps_that_have_lost_their_manifests_are_set_aside(memory):
+    with training() as save:
+        save(1)
+        save(2)
+    bucket = Bucket(Path("s3/lab/run"))
+    bucket.delete([f"checkpoints/step-{x:08}/MANIFEST.json" for x in (1, 2)])
+    shards = {k: v for k, v in memory.read_all().items() if "/state/" in k}
+    with pytest.warns(match="lacks its MANIFEST"), training() as save:
+        save(3)
+    objects = memory.read_all()
+    for name, data in shards.items():
+        assert objects[name.replace("/state/", ".damaged/state/", 1)] == data

@@ -22,6 +22,8 @@ from diamond.runtime.checkpoints import (
     CheckpointStore,
     CorruptCheckpointError,
     manifest,
+    orbax_writer,
+    unfinished,
 )
 from diamond.runtime.failures import RunError, SetupError
 
@@ -130,19 +132,79 @@ def test_a_step_whose_manifest_is_corrupt_is_never_rotated_away(tmp_path):
     same_bits(store.restore(10, first), first)
 
 
-def test_a_step_without_a_manifest_does_not_exist(store):
-    store.save(10, flat(1), {})
-    path = store.save(20, flat(2), {})
-    (path / "MANIFEST.json").unlink()
-    assert store.all_steps() == (10,)
-    assert store.recover() == 10
-    assert not path.exists()
+@pytest.fixture
+def quick_store(store, monkeypatch):
+    """Writes one small file in place of a step's arrays, since Orbax is slow."""
+
+    def write(path, arrays, *_):
+        path.mkdir()
+        (path / "x").write_text(repr(arrays))
+        return lambda: None
+
+    monkeypatch.setattr(orbax_writer, "start_write", write)
+    return store
+
+
+@pytest.mark.parametrize("lost", [[10], [30], [10, 20, 30]])
+def test_a_step_that_has_lost_its_manifest_is_set_aside(quick_store, lost):
+    store, steps = quick_store, {10, 20, 30}
+    for step in sorted(steps):
+        store.save(step, flat(step), {"archived": True})
+    for step in lost:
+        (store.path(step) / manifest.NAME).unlink()
+    assert store.recover() == max(steps.difference(lost), default=None)
+    assert len(WARNED) == len(lost)
+    for step in lost:
+        assert (store.path(step).with_suffix(".damaged") / "state/x").exists()
+
+
+def test_no_save_destroys_what_a_step_without_its_manifest_needs(quick_store):
+    store = quick_store
+    (store.save(10, flat(1), {}) / manifest.NAME).unlink()
+    weights = store.directory / f"frozen-{'0' * 16}"
+    (weights / "state").mkdir(parents=True)
+    store.save(10, flat(2), {})
+    assert store.list_quarantined() == [10]
+    assert weights.exists()
+
+
+@pytest.mark.parametrize(
+    "operation", ["shutil.rmtree", "diamond.runtime.storage.files.write_atomic"]
+)
+def test_what_a_kill_leaves_is_deleted_in_silence(quick_store, monkeypatch, operation):
+    store = quick_store
+    prepare(store)
+    with monkeypatch.context() as patch, pytest.raises(Died):
+        patch.setattr(operation, Death(0).wrap(None))
+        store.save(30, flat(3), {})
+    assert len(store.all_steps()) == 2
+    store.recover()
+    assert len(list(store.directory.iterdir())) == 2
+    assert not WARNED
+
+
+def test_a_step_whose_manifest_cannot_be_read_now_is_not_rotated_away(
+    quick_store, monkeypatch
+):
+    store, read = quick_store, manifest.files.read_regular
+    archived = store.save(10, flat(1), {"archived": True})
+    store.save(20, flat(2), {})
+
+    def fail_for_archived(folder, *arguments):
+        if folder == archived:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read(folder, *arguments)
+
+    monkeypatch.setattr(manifest.files, "read_regular", fail_for_archived)
+    store.save(30, flat(3), {})
+    assert store.all_steps() == (10, 20, 30)
 
 
 def test_a_file_that_is_not_ours_is_never_deleted(store):
     path = store.save(10, flat(1), {})
     (path / "notes.txt").write_text("mine")
     (path / "MANIFEST.json").unlink()
+    unfinished.mark(path)
     assert store.recover() is None
     assert (path / "notes.txt").read_text() == "mine"
     store.save(10, flat(2), {})
@@ -155,6 +217,7 @@ def test_a_file_that_only_begins_like_ours_is_never_deleted(store):
     notes.write_text("mine")
     (notes.parent / "state.orbax-checkpoint-tmp").mkdir()
     (notes.parent / "MANIFEST.json").unlink()
+    unfinished.mark(notes.parent)
     store.recover()
     assert list(notes.parent.iterdir()) == [notes]
 

@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.checkpoints import CheckpointStore, manifest, orbax_writer
 from diamond.runtime.checkpoints.layout import MESH_FIELD, STRATEGY_PREFIX
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.site import failover
@@ -66,6 +66,28 @@ def test_a_step_outlasts_a_kill_while_it_is_replaced(open_store):
     with pytest.raises(SystemExit):
         store.adopt(State(2), "b", None)
     assert open_store(describe(0)).list_histories() == parse_ids("2a")
+
+
+def test_a_step_is_never_replaced_in_the_background(open_store, monkeypatch):
+    """Its backup would be gone by the time that the write fails."""
+    store = open_store(describe(0))
+    step = store.checkpoints.path(2)
+    (step / "state").mkdir(parents=True)
+    manifest.write_manifest(manifest.Manifest(2, {"history": "a"}, (), ()), step)
+
+    def fail_midway():
+        (step / "state").mkdir(exist_ok=True)
+        (step / "state/x").write_text("half of the new arrays")
+        raise RunError("the disk is full")
+
+    monkeypatch.setattr(orbax_writer, "start_write", lambda *_: fail_midway)
+    store._store.save = lambda state, **_: store.checkpoints.start_save(2, state, {})
+    store._store.wait = fail_midway
+    with pytest.raises(RunError, match="full"):
+        store.save(State(2), "b", waits=False)
+        store.wait()
+    store.checkpoints.verify(2)
+    assert store.list_histories() == parse_ids("2a")
 
 
 def test_a_checkpoint_of_another_stage_or_cut_is_not_taken_for_its_own(open_store):
