@@ -249,7 +249,7 @@ class SiteGateway:
         return self._questions.are_settled
 
     def ask_for_data(self) -> None:
-        """Has the stages of a resumed run describe their data, which may be new."""
+        """Has the sites of a resumed run describe their data, which may be new."""
         self._questions.ask_again()
 
     def save_record(self) -> None:

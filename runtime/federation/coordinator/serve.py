@@ -65,7 +65,11 @@ from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.new_data import report_new_data
 from diamond.runtime.federation.state import branches
 from diamond.runtime.federation.state.changes import RestartError
-from diamond.runtime.federation.state.growth import plan_served_start, record_batch
+from diamond.runtime.federation.state.growth import (
+    check_served_changes,
+    plan_served_start,
+    record_batch,
+)
 from diamond.runtime.federation.state.record import CHANGE, Record, read_record
 from diamond.runtime.federation.state.record_backup import BackupSource
 from diamond.runtime.federation.state.results import (
@@ -248,6 +252,8 @@ def _serve(
         # Whether a finished run has steps left for a change depends on its new data.
         if spec and not (asks_for_data and record.saved_step >= spec.num_steps):
             start = _plan_start(serving, spec, record, options, progress)
+        elif spec:
+            check_served_changes(spec, record, run.path)
         resumed = branches.find_resumed_run(record, options.branch_from, run.path)
         may_lack = serving.hosted is not None
         base = offer_base(
@@ -292,7 +298,11 @@ def _serve(
             note=progress.note,
             questions_class=serving.questions_class,
         )
-        if asks_for_data:
+        if start and serving.has_outdated_counts(record):
+            warn_of_new_split(start.saved_scheme, scheme, start.saved, progress.note)
+            spec = start = None  # Both follow from the counts that the sites now send.
+            gateway.ask_for_data()
+        elif asks_for_data:
             gateway.ask_for_data()
         stack.enter_context(gateway.listening())
         signals = stack.enter_context(record_stop_signals())

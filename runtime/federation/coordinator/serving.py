@@ -46,6 +46,7 @@ from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
 from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.growth import add_sites, record_batch
 from diamond.runtime.federation.state.record import Record, read_record
+from diamond.runtime.federation.state.row_length import resize_rows
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.saving.fit import check_former_state
 from diamond.runtime.training.saving.run_store import WAY_OUT
@@ -119,6 +120,10 @@ class Serving(ABC, Generic[SpecT]):
     def may_change_data(self, spec: SpecT, record: Record) -> bool:
         """Returns whether `--change` has the sites describe their data again."""
         return False  # Whole replicas tell of other data whenever they join.
+
+    def has_outdated_counts(self, record: Record) -> bool:
+        """Returns whether the sites have described rows of another `context`."""
+        return False  # To stages, such rows are other data.
 
     @abstractmethod
     def review(self, spec: SpecT, note: LogFn) -> None:
@@ -211,8 +216,17 @@ class ReplicaServing(Serving[ReplicaSpec]):
     ) -> ReplicaSpec:
         """Plans for the data of all sites together."""
         rules = find_rules(record.format)
-        data = make_stand_in(self.scheme, record.gathered[SUMMARY])
+        data = make_stand_in(self.scheme, self._resize_summaries(record))
         return plan_replicas(self.scheme, root, data, note, is_traced=True, rules=rules)
+
+    def has_outdated_counts(self, record: Record) -> bool:
+        """Compares the rows of the recorded summaries with those of the scheme."""
+        return self._resize_summaries(record) != record.gathered.get(SUMMARY, [])
+
+    def _resize_summaries(self, record: Record) -> list[Any]:
+        rules = find_rules(record.format)
+        summaries = record.gathered.get(SUMMARY, [])
+        return [resize_rows(summary, self.scheme, rules) for summary in summaries]
 
     def list_programs(self, spec: ReplicaSpec) -> list[Program]:
         """Returns the one program that all sites run."""
@@ -295,8 +309,8 @@ class StageServing(Serving[PipelineSpec]):
         self, record: Record, root: Path, run_dir: Path, note: LogFn
     ) -> PipelineSpec:
         """Plans for the described data, and records how much of it is evaluated."""
-        description = record.gathered[SUMMARY][0]
         rules = find_rules(record.format)
+        description = resize_rows(record.gathered[SUMMARY][0], self.scheme, rules)
         run = RunDirectory(run_dir.resolve())
         hosted = self.hosted._replace(saved_cut=find_blocks(record.meta))
         spec = plan_stages(

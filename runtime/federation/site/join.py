@@ -246,8 +246,9 @@ class _Site:
             rules = rules._replace(place=Place(sizes))
         elif len(sizes) > 1:
             warning = as_warning(
-                "the run's `batch` has changed, and a site with a policy does not keep "
-                "its place in the data, so this one repeats or skips some examples"
+                "the run's `batch` or `context` has changed, and a site with a policy "
+                "does not keep its place in the data, so this one repeats or skips "
+                "some examples"
             )
             state.progress.note(warning)
         if state.options.port and not hosted:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from diamond.dsl.vocabulary import Epochs, Scheme
+from diamond.dsl.vocabulary import Chats, Epochs, Scheme
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
@@ -24,6 +24,7 @@ from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.changes import ADDED, must_restart
 from diamond.runtime.federation.state.cuts import find_blocks, recut_meta
 from diamond.runtime.federation.state.record import FormerSettings, Record
+from diamond.runtime.federation.state.row_length import copy_context
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.training.saving.fit import check_former_optimizer
 from diamond.runtime.training.saving.places import measure_batch
@@ -58,15 +59,9 @@ def plan_served_start(
         )
     step = record.saved_step
     scheme = identity.read_saved_scheme(spec.meta, run_dir)
-    saved = resize_meta(recut_meta(record.find_meta(step), spec.meta), scheme, run_dir)
-    # A checkpoint sorts its settings, so this lists the changes in the sites' order.
-    saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
-    if not spec.session.regime.has_gradients:  # Sums would not add up across a change.
-        compatibility.check_identity(saved, spec.meta | {"way_out": WAY_OUT})
-    has_other_data = record.data_step > 0
-    check_changes(saved, spec.meta, WAY_OUT, may_have_other_data=has_other_data)
+    saved = check_served_changes(spec, record, run_dir)
     contents = {meta["fields"].get(CONTENTS_KEY) for meta in (saved, spec.meta)}
-    if has_other_data and len(contents) > 1 and not may_change:
+    if record.data_step and len(contents) > 1 and not may_change:
         raise SetupError(
             f"the run has got other data since step {step:,} was saved: accept the "
             "change with --change"
@@ -100,6 +95,22 @@ def plan_served_start(
     return start
 
 
+def check_served_changes(spec: RunSpec, record: Record, run_dir: Path) -> identity.Meta:
+    """Calls `check_changes` for the sites' latest checkpoint, and returns its metadata.
+
+    That has the sites and the cut of `spec`, which may always differ.
+    """
+    scheme = identity.read_saved_scheme(spec.meta, run_dir)
+    saved = recut_meta(record.find_meta(record.saved_step), spec.meta)
+    saved = resize_meta(saved, scheme, run_dir)
+    # A checkpoint sorts its settings, so this lists the changes in the sites' order.
+    saved = saved | {"fields": dict(sorted(saved.get("fields", {}).items()))}
+    if not spec.session.regime.has_gradients:  # Sums would not add up across a change.
+        compatibility.check_identity(saved, spec.meta | {"way_out": WAY_OUT})
+    check_changes(saved, spec.meta, WAY_OUT, may_have_other_data=record.data_step > 0)
+    return saved
+
+
 def check_changes(
     saved: identity.Meta,
     current: identity.Meta,
@@ -111,8 +122,19 @@ def check_changes(
     old = saved.get("fields", {})
     new = current["fields"]
     free = {x for x in old | new if _CHANGEABLE.match(x) and old.get(x) != new.get(x)}
-    if "scheme" in saved and old.get("data") != new.get("data"):
+    if "scheme" in saved and any(old.get(x) != new.get(x) for x in ("model", "data")):
         before, now = (identity.read_saved_scheme(x, Path()) for x in (saved, current))
+        if now.train.adapt:
+            way_out += ", where `start` of `lora` can take on an `export --adapter`"
+        resized = (
+            copy_context(before, now, way_out) if may_change_batch(now) else before
+        )
+        if resized != before:
+            # The digest of conversations covers how they are packed into rows.
+            may_have_other_data |= isinstance(now.data, Chats)
+            if resized.model == now.model != before.model:
+                free.add("model")
+            before = resized
         if find_blocks(current) and type(before.data) is type(now.data):
             data = cast(Any, before.data)
             sources = {x: getattr(now.data, x) for x in _SOURCES if hasattr(data, x)}
