@@ -9,6 +9,7 @@ same way, one process can write a checkpoint whose arrays reach it one after ano
 
 import hashlib
 import json
+import warnings
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import astuple, replace
 from pathlib import Path
@@ -131,6 +132,7 @@ class StreamedStore(CheckpointStore):
         frozen_names: The arrays that are the same in all states, and are stored once.
         iter_frozen: Yields those, each under the result of `to_stored_name`.
         origin: A text that is the same only for the same frozen values.
+        warn: As in `CheckpointStore`.
 
     Attributes:
         values: Yields each other name with its array, in any order. The caller sets it
@@ -147,8 +149,9 @@ class StreamedStore(CheckpointStore):
         frozen_names: Collection[str],
         iter_frozen: Callable[[], Iterable[tuple[str, Any]]],
         origin: str,
+        warn: Callable[[str], None] = warnings.warn,
     ) -> None:
-        super().__init__(directory)
+        super().__init__(directory, warn=warn)
         self._iter_frozen = iter_frozen
         # A digest of the values would be known only once they have been written.
         name = f"frozen-{hashlib.sha256(origin.encode()).hexdigest()[:16]}"

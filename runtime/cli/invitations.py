@@ -14,11 +14,12 @@ from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network.addresses import Address, parse_address
-from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.authority import Authority, Move
 from diamond.runtime.federation.network.invitation import format_invitation
 from diamond.runtime.federation.network.site import find_key
 from diamond.runtime.storage.lock import find_owner
 from diamond.runtime.storage.sites import peek_at_record
+from diamond.runtime.storage.steps_at_risk import find_risk
 from diamond.runtime.system.notes import NoteFn, as_warning
 
 VALID_DAYS = 14
@@ -61,11 +62,18 @@ def invite_own_site(run_dir: Path, site: int, listening: Address) -> str:
     site_dir = name_site_directory(run_dir, site)
     is_taken = site in authority.list_enrolled()
     if invited is None or (is_taken and not find_key(invited, [site_dir])):
+        subject = f"site {authority.label(site)}"
+        problem = f"{subject} was invited separately: check --site, or omit it"
+        if invited is not None:
+            problem = (
+                f"{subject} has joined with another directory than {site_dir}: if you "
+                f"have moved or renamed the run, also move the directory whose name "
+                f"ends in `-site{site}` there; otherwise check --site, or omit it"
+            )
+        cost = f"; {risk.describe('it')}" if (risk := find_risk(run_dir)) else ""
         raise SetupError(
-            f"site {authority.label(site)} was invited separately, or has joined with "
-            f"another directory than {site_dir}: check --site, or omit it; to have "
-            "this machine take that site's place, first run `diamondc revoke "
-            f"{shlex.quote(str(run_dir))} --site {site}`"
+            f"{problem}; to have this machine take that site's place, first run "
+            f"`diamondc revoke {shlex.quote(str(run_dir))} --site {site}`{cost}"
         )
     # Many routers do not let a home reach its own public address.
     if listening.is_wildcard:
@@ -77,7 +85,7 @@ def invite_own_site(run_dir: Path, site: int, listening: Address) -> str:
 def describe_invitations(
     run_dir: Path, *, own_site: int | None, address: str | None, is_terminal: bool
 ) -> list[str]:
-    """Returns lines that say how each site that has not joined yet can do so.
+    """Returns lines that say how each site can join, if it does not know that yet.
 
     Args:
         run_dir: The coordinator's run directory.
@@ -86,14 +94,25 @@ def describe_invitations(
         is_terminal: Whether the lines may contain invitations.
     """
     authority = Authority.open(run_dir)
+    if address is not None:
+        authority.record_address(address)
     enrolled = authority.list_enrolled()
+    moves = authority.list_moves()
     lines: list[str] = []
     targets: list[Address] = []
     for site in range(authority.num_sites):
         if site == own_site:
             continue
+        if site in moves:
+            lines.append(_describe_move(authority.label(site), moves[site]))
         if site in enrolled:
             lines += _warn_of_idle_site(run_dir, site)
+            # The same invitation with the new address keeps the site's key.
+            is_offered = site in moves and is_terminal
+            if is_offered and (invited := authority.offer(site, _choose_expiry())):
+                code = format_invitation(invited)
+                lines.append("or send it this privately, to run in the same folder:")
+                lines.append(format_join_line(code, run_dir=run_dir, site=site))
             continue
         subject = f"site {authority.label(site)}"
         words = ["diamondc", "invite", str(run_dir), "--site", str(site)]
@@ -106,6 +125,9 @@ def describe_invitations(
             code = format_invitation(invited)
             lines.append(format_join_line(code, run_dir=run_dir, site=site))
             targets.append(parse_address(invited.address))
+            if risk := find_risk(run_dir):
+                warning = f"{risk.describe(subject)}; this invitation accepts no loss"
+                lines.append(as_warning(warning))
         else:
             lines.append(f"{subject} has an invitation; to replace it: {command}")
     if targets:
@@ -113,6 +135,14 @@ def describe_invitations(
             lines += ["", needs]
         lines += ["", _describe_targets(targets, is_chosen=address is not None), ""]
     return lines
+
+
+def _describe_move(label: str, move: Move) -> str:
+    return as_warning(
+        f"site {label} knows this machine by the old address {move.old}; unless that "
+        f"still leads here, have it add `--coordinator {shlex.quote(move.new)}` to its "
+        "`diamondc join`, which loses nothing"
+    )
 
 
 def _choose_expiry() -> int:

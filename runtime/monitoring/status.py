@@ -45,6 +45,7 @@ from diamond.runtime.storage.sites import (
     read_presence,
     read_site_names,
 )
+from diamond.runtime.storage.steps_at_risk import find_copied_step
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
@@ -208,14 +209,16 @@ def read_status(run_dir: Path) -> RunStatus:
     verdict = None if saved_steps else _read_verdict(run_dir)
     # A coordinator's model may be that of an early step, or may be a copy.
     has_model = bool(saved_steps) and has_final_model(run_dir)
-    copy = None if has_model else _find_copy(run, saved_steps)
+    copy = None if has_model else find_copied_step(run)
     is_saved = (
         has_model or (step in saved_steps and copy is None) or verdict == "finished"
     )
     if find_converged_step(records) == step:
         total_steps = step
-    group = read_group(run_dir) if owner else None
-    if owner:
+    # Under `--stay`, the coordinator outlasts its run.
+    is_live = owner is not None and not has_model
+    group = read_group(run_dir) if is_live else None
+    if is_live:
         state = _apply_presence(run_dir, members)
         if group:  # Stages train only as whole replicas, so a count of sites misleads.
             state = "training" if group.is_training else "waiting"
@@ -230,9 +233,9 @@ def read_status(run_dir: Path) -> RunStatus:
         # lock, but the launcher still holds its `RESTART_LOCK`.
         state = "restarting" if supervisor else "stopped"
     live = LiveFigures()
-    if owner and any(member.state == "present" for member in members):
+    if is_live and any(member.state == "present" for member in members):
         live = _read_coordinated_figures(run_dir, has_loss=group is not None)
-    elif owner:
+    elif is_live:
         live = read_live_figures(run_dir)
     step = max(step, live.step)
     if live.evaluation:
@@ -276,14 +279,6 @@ def read_status(run_dir: Path) -> RunStatus:
         changes=changes,
         packet_loss=read_packet_loss(run_dir) if owner else (),
     )
-
-
-def _find_copy(run: RunDirectory, saved_steps: Sequence[int]) -> int | None:
-    """Returns the newest step if it is a coordinator's copy, and not a final model."""
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        if "copied_replica" in run.peek_at_meta(saved_steps[-1]):
-            return saved_steps[-1]
-    return None
 
 
 def _read_initial_evaluation(run: RunDirectory) -> dict[int, dict[str, float | None]]:

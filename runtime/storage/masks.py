@@ -76,7 +76,7 @@ def read_masks(run_dir: Path) -> MasksFile:
         raise SetupError(
             f"{run_dir / MASKS_FILE} cannot be read: {format_reason(error)}; restore "
             "it, or delete it to compare the sites' code and train from step 0 again, "
-            "which `serve --change` has to accept"
+            "which `serve --give-up` has to accept"
         ) from error
     return masks
 

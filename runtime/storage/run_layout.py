@@ -19,6 +19,7 @@ blocks/         checksums of the blocks read from large data files
 profile/        JAX's traces of a few steps, from `--profile`
 sites/          keys: a coordinator's, with its list of sites, or a site's own
 final-model/    at a stage of a served pipeline, a nested run with all stages' adapters
+last-copy/      at its coordinator, a nested run with the copy of the last step
 student-*/      nested runs that distill an ensemble
 """
 
@@ -59,6 +60,8 @@ ARCHIVED, BRANCHED_AT = "archived", "branched_at"
 BRANCHED_FROM = "branched_from"
 # A site that is one stage of a served pipeline records the index of that stage.
 STAGE = "stage"
+# Its coordinator's copy of all stages records the replica that has trained it.
+COPIED_REPLICA = "copied_replica"
 MAX_INPUTS_BYTES = 256 * 2**20
 # A file takes about 200 bytes of a manifest, so this is enough for 40 TB in a bucket.
 MAX_MANIFEST_BYTES = 2**30
@@ -125,6 +128,14 @@ class RunDirectory:
     def final_model(self) -> "RunDirectory":
         """The nested run in which a stage keeps the adapters of the whole pipeline."""
         return RunDirectory(self.path / "final-model")
+
+    @property
+    def last_copy(self) -> "RunDirectory":
+        """The nested run in which a pipeline's coordinator keeps its last step.
+
+        In `checkpoints`, that copy would replace or hide the final model.
+        """
+        return RunDirectory(self.path / "last-copy")
 
     def list_saved_steps(self) -> tuple[int, ...]:
         """Returns the complete checkpoint steps, oldest first, unverified."""

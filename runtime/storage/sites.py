@@ -22,7 +22,10 @@ from diamond.runtime.storage.untrusted_json import check_type, parse_json
 # `hosts` for the replicas of such a pipeline, the fields `archived` and `origin`, and
 # the key `mark` in each entry of `changes`. Version 4 adds the fields `former` and
 # `addresses`, and version 5 the fields `is_new`, `history`, `revision` and `starts`.
-VERSION = 5
+# Version 6 adds `ordered_step` and `absentees` to the record, `gives_up`, `address` and
+# `given_address` to the list of sites, and `redirect` to a site's file. Without them,
+# an invitation accepts no loss, and any site may have had any step.
+VERSION = 6
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"
 # Among the settings of a served run, only a pipeline of sites has this one.

@@ -6,6 +6,7 @@ import re
 import signal
 import sys
 import threading
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,10 @@ from diamond.runtime.federation.network.addresses import parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.hub import Hub
-from diamond.runtime.federation.network.invitation import read_invitation
+from diamond.runtime.federation.network.invitation import (
+    format_invitation,
+    read_invitation,
+)
 from diamond.runtime.federation.network.site import enroll
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.lock import find_owner
@@ -47,6 +51,10 @@ def describe(**options):
     return "\n".join(invitations.describe_invitations(RUN, **options))
 
 
+def with_address(code, address):
+    return format_invitation(replace(read_invitation(code), address=address))
+
+
 def enroll_in(folder, code):
     Path(folder).mkdir(exist_ok=True)
     return enroll(code, Path(folder)).site
@@ -66,7 +74,20 @@ def test_a_restart_voids_no_invitation(authority, monkeypatch):
     [corrected] = re.findall(CODE, describe(address="a.example:7"))
     assert read_invitation(corrected).address == "a.example:7"
     assert [enroll_in("one", first), enroll_in("two", separate)] == [1, 2]
+    authority.note_arrival(2)
     assert describe() == ""
+
+
+def test_a_site_hears_of_another_address_until_it_has_come_there(authority):
+    codes = re.findall(CODE, describe(address="a.example:7"))
+    enroll_in("one", with_address(codes[0], f"127.0.0.1:{authority.port}"))
+    assert "old address" not in describe(address="a.example:7")
+    for _ in range(2):
+        text = describe(address="b.example:7")
+        assert re.search(r"site 1 .* a.example:7; .*--coordinator b.example:7", text)
+        assert re.findall(CODE, text)[0] == with_address(codes[0], "b.example:7")
+    authority.note_arrival(1)
+    assert "site 1 " not in describe(address="b.example:7")
 
 
 def test_an_expired_or_revoked_invitation_is_not_offered_again(authority, monkeypatch):
@@ -89,6 +110,10 @@ def test_the_own_site_keeps_its_key_and_takes_nobodys_place(authority):
     enroll_in("runs/crew-site0", code)
     assert invitations.invite_own_site(RUN, 0, listening) == code
     assert "serve with `--site 0`" in describe(own_site=None)
+    moved = RUN.rename("moved")
+    with pytest.raises(SetupError, match=r"also move the directory .* `-site0`"):
+        invitations.invite_own_site(moved, 0, listening)
+    moved.rename(RUN)
     enroll_in("one", re.findall(CODE, describe())[0])
     authority.invite(2)
     for site in (1, 2):

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import sys
 import time
 
@@ -157,18 +158,23 @@ def test_a_site_keeps_its_name_and_an_invitation_has_an_end(
 
 
 def test_it_says_what_an_empty_machine_would_cost_a_pipeline(call, tmp_path):
-    def invite():
-        return call("invite", tmp_path, "--site=1")[2]
+    def invite(*options):
+        return " ".join(call("invite", tmp_path, "--site=1", *options)[2].split())
 
     Authority.create(tmp_path, name="a", num_sites=2, address="a.example:7")
     Record(meta={"fields": {}}, saved=[CheckpointId(35, "a")]).write(tmp_path)
-    assert "step 35" not in invite()  # Whole replicas supply each other.
+    assert "from step 35 if another replica has it" in invite()
     Record(
         meta={"fields": {BLOCKS_FIELD: "1, 1"}}, saved=[CheckpointId(35, "a")]
     ).write(tmp_path)
     assert "cannot go on unless a first copy" in invite()
     (step := tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
-    (step / "MANIFEST.json").write_text("{}")
-    assert "all may go back to the copy of step 5" in invite()
-    step.rename(step.with_name("step-00000035"))
+    (step / "MANIFEST.json").write_text('{"meta": {"copied_replica": 0}}')
+    (model := step.with_name("step-00000035")).mkdir()  # A final model is no copy.
+    (model / "MANIFEST.json").write_text('{"meta": {}}')
+    assert "copy of step 5; this invitation accepts that loss" in invite()
+    assert "another address accepts no loss" in invite("--address=b.example:7")
+    revoked = " ".join(call("revoke", tmp_path, "--site=1")[2].split())
+    assert "no whole copy of step 35, so all may go back" in revoked
+    shutil.copytree(step, tmp_path / "last-copy/checkpoints" / model.name)
     assert "step 35" not in invite()

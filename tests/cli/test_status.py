@@ -9,9 +9,11 @@ import sys
 import pytest
 
 from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.storage.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.sites import BLOCKS_FIELD
 from diamond.runtime.training.saving.run_directory import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
@@ -177,6 +179,32 @@ def test_a_copy_at_the_coordinator_is_not_the_model(call, folder):
     (run,) = read(call, folder)
     assert (run["state"], run["copy"], run["lacks_model"]) == ("stopped", 40, True)
     assert "serve again to collect it" in call("status", folder)[1]
+
+
+def test_a_finished_pipeline_says_what_another_round_risks(call, folder):
+    RunDirectory(folder).write_info("digits", steps=40)
+    checkpoints = folder / "checkpoints"
+    copy = json.dumps({"meta": {"copied_replica": 0}})
+    (checkpoints / "step-00000030/MANIFEST.json").write_text(copy)
+    (folder / "sites").mkdir()
+    Record(
+        meta={"fields": {BLOCKS_FIELD: "1, 1"}},
+        saved=[CheckpointId(40, "a")],
+        result={"steps": 40},
+        has_model=True,
+    ).write(folder)
+    assert "go back to the copy of step 30" in call("status", folder)[1]
+    with open_run(folder, "digits"):  # Under `--stay`, `serve` still runs.
+        assert read(call, folder)[0]["state"] == "finished"
+    (last := folder / "last-copy/checkpoints/step-00000040").mkdir(parents=True)
+    (last / "MANIFEST.json").write_text(copy)
+    assert "another round" not in call("status", folder)[1]
+
+
+def test_a_step_that_the_sites_may_have_saved_is_named(call, folder):
+    (folder / "sites").mkdir()
+    Record(saved=[CheckpointId(40, "a")], ordered_step=45).write(folder)
+    assert "the sites were told to save step 45" in call("status", folder)[1]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from unittest import mock
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.spool import Spool
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.saved_work import SavedWork
 
 TICK_SECONDS = 50
@@ -44,9 +45,9 @@ class ScriptedGateway:
             list_sites=lambda: set(range(num_sites)),
             is_stalled=lambda _, since, patience: self.time > since + patience,
         )
-        self.authority = mock.Mock(list_new=set)
+        self.authority = mock.Mock(list_accepted_losses=dict)
         self.saved_work = SavedWork(
-            record, self.authority, accepts_loss=False, note=self.note
+            record, self.authority, accepted=AcceptedLosses(run_dir), note=self.note
         )
         self._numbers = itertools.count()
 

@@ -22,6 +22,7 @@ from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.state import site_store
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.steps_at_risk import find_risk
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
 PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.
@@ -161,7 +162,10 @@ class Consortium:
     def join(self, site, policy=None, **options):
         self.coordinator.wait_for("listening")
         if site not in self.invitations:
-            self.invitations[site] = Authority.open(self.run_dir).invite(site)
+            risk = find_risk(self.run_dir)
+            self.invitations[site] = Authority.open(self.run_dir).invite(
+                site, gives_up=risk and risk.steps
+            )
         root = self.site_dir(site).parent
         defaults = {"ask_consent": lambda text, *_: self.shown.append(text)}
         options = join.JoinOptions(

@@ -15,8 +15,10 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.lock import find_owner
+from diamond.runtime.storage.masks import read_masks
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD, label_sites, peek_at_record
+from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.storage.steps_at_risk import Risk, find_risk
 from diamond.runtime.system.notes import as_warning
 
 # `serve` is often started in the background just before. It gets this long to take its
@@ -56,9 +58,9 @@ def invite(
     RUN is the run directory of `diamondc serve`. The site gives the invitation to
     `diamondc join`. It is good once, and whoever uses it first becomes that site, so
     send it privately. A new invitation replaces an unused one and, once it is used, the
-    site's former key. It also accepts the loss of any steps that only the site's former
-    run directory has. If `serve` is still starting, this command waits for it. Requires
-    the extra `sites`.
+    site's former key. It accepts the loss of the steps that this command names as at
+    risk, unless it gives the site another address. If `serve` is still starting, this
+    command waits for it. Requires the extra `sites`.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.network.extra import require_extra
@@ -71,7 +73,8 @@ def invite(
     if address is not None:
         parse_address(address)  # A mistake need not wait for `serve`.
     expires = int(time.time()) + days * 24 * 3600
-    invitation = _invite_once_served(run, site, address, name, expires)
+    invitation, risk = _invite_once_served(run, site, address, name, expires)
+    authority = Authority.open(run)
     click.echo(invitation)
     target = parse_address(read_invitation(invitation).address)
     print_note(
@@ -85,12 +88,13 @@ def invite(
         # A wrapped command could not be pasted.
         click.echo(format_join_line("INVITATION", run_dir=run, site=site), err=True)
         print_note(needs)
-    if cost := _describe_cost(run):
-        print_note(as_warning(cost))
+    if risk:
+        is_accepted = authority.accepts_loss(site)
+        print_note(as_warning(_describe_risk(run, risk, is_accepted=is_accepted)))
     if address is not None:
         return
     # By the time that a site needs a new invitation, its address is easily forgotten.
-    if (given := Authority.open(run).find_address(site)) and given != str(target):
+    if (given := authority.find_address(site)) and given != str(target):
         print_note(
             as_warning(
                 "this site was given another address before; if it still needs that "
@@ -106,39 +110,29 @@ def invite(
         print_note("if the site knows this machine by another name, add --address")
 
 
-def _describe_cost(run: Path) -> str | None:
-    """Says what a single pipeline loses if the site joins without its checkpoints."""
-    record = peek_at_record(run)
-    with contextlib.suppress(OSError, LookupError, TypeError, ValueError):
-        # Only a pipeline that has replicas records its `hosts`.
-        is_single = BLOCKS_FIELD in record["meta"]["fields"] and not record.get("hosts")
-        saved_step, _ = record["saved"][-1]
-        copied_step = max(RunDirectory(run).list_saved_steps(), default=0)
-        # A later copy may still be arriving, and may have this site's part already.
-        if is_single and copied_step < saved_step:
-            cost = (
-                "the run cannot go on unless a first copy, which may still be "
-                "arriving, has that stage"
-            )
-            if copied_step:
-                cost = f"all may go back to the copy of step {copied_step:,}"
-            return (
-                f"the coordinator has no whole copy of step {saved_step:,}; if this "
-                f"site joins without its run directory, {cost}"
-            )
-    return None
+def _describe_risk(run: Path, risk: Risk, *, is_accepted: bool) -> str:
+    """Says what is lost without the site's checkpoints, and whether that is settled."""
+    consequence = "this invitation accepts that loss"
+    if read_masks(run).is_masked:
+        consequence = "`serve` would wait, and ask first"
+    elif not is_accepted:
+        consequence = "an invitation to another address accepts no loss"
+    return f"{risk.describe('this site')}; {consequence}"
 
 
 def _invite_once_served(
     run: Path, site: int, address: str | None, name: str | None, expires: int
-) -> str:
-    """Returns an invitation, after waiting for `diamondc serve` to start."""
+) -> tuple[str, Risk | None]:
+    """Returns an invitation and the steps at risk, once `diamondc serve` has begun."""
     from diamond.runtime.federation.network.authority import Authority, NotServedError
 
     attempt = 0
     while True:
         try:
-            return Authority.open(run).invite(site, address, name, expires)
+            authority = Authority.open(run)
+            risk = find_risk(run)
+            gives_up = risk.steps if risk else None
+            return authority.invite(site, address, name, expires, gives_up), risk
         except NotServedError:
             if attempt == round(2 / POLL_SECONDS):
                 print_note(f"waiting for `diamondc serve` to start in {run}")

@@ -64,6 +64,12 @@ _STAGE_WARNING = (
 @click.argument("invitation")
 # A mail program may break an invitation into several words, which `rest` collects.
 @click.argument("rest", nargs=-1, metavar="")
+@click.option(
+    "--coordinator",
+    metavar="HOST:PORT",
+    help="The coordinator's new address, if the one in the invitation no longer leads "
+    "to it. The run directory remembers it.",
+)
 @options.policy
 @site_data
 @options.out
@@ -111,6 +117,7 @@ _STAGE_WARNING = (
 def join(
     invitation: str,
     rest: tuple[str, ...],
+    coordinator: str | None,
     policy_file: str | None,
     descriptions: Descriptions | None,
     out: Path | None,
@@ -173,13 +180,16 @@ def join(
         invitation = mail.read(MAX_MAIL_BYTES).decode(errors="replace")
     invitation = " ".join([invitation, *rest])
     invited = read_invitation(invitation)
-    name, route = invited.name, describe_route(parse_address(invited.address))
+    target = parse_address(coordinator or invited.address)
+    if target.is_wildcard or not target.port:
+        raise click.UsageError("--coordinator needs the address that `serve` has named")
+    name = invited.name
     if invited.site_name:
         print_note(f"this invitation is for {invited.site_name}")
     if not parent_pid and (program := format_program()) != PROGRAM:
         # A wrapped command could not be pasted.
         click.echo(f"where a message says `{PROGRAM}`, type: {program}", err=True)
-    print_note(f"connecting to {invited.address} {route}")
+    print_note(f"connecting to {target} {describe_route(target)}")
     policy = load_policy(policy_file)
     progress = open_progress(sys.stderr)
     with progress.show_idle(lambda: "starting"), freeze_imports():
@@ -244,8 +254,9 @@ def join(
         answers=answer,
         force_exit=exit_with_failure,
         upload_limit=upload_limit,
+        coordinator=str(target) if coordinator else None,
     )
-    _claim_memory(parse_address(invited.address).is_loopback)
+    _claim_memory(target.is_loopback)
     # The other sites go on without this one, and it catches up when it returns. So a
     # stop signal ends it at once, without a checkpoint.
     stopping = raise_on_stop_signals("stopped; the same command joins again")

@@ -5,7 +5,10 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_note
 from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.storage.steps_at_risk import find_risk
+from diamond.runtime.system.notes import as_warning
 
 
 @click.command(epilog=options.format_examples("diamondc revoke runs/study --site 1"))
@@ -16,7 +19,8 @@ def revoke(run: Path, site: int) -> None:
 
     RUN is the run directory of `diamondc serve`. The site's key and its unused
     invitation stop working, and its connection ends within seconds. It keeps what it
-    has received. `diamondc invite` admits it again, or another in its place.
+    has received. `diamondc invite` admits it again, or another in its place. This
+    command names the saved steps that only the site may have, and gives up none.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.network.extra import require_extra
@@ -27,5 +31,8 @@ def revoke(run: Path, site: int) -> None:
     subject = f"site {label_sites(run, site)}"
     if Authority.open(run).revoke(site):
         click.echo(f"revoked {subject}")
+        if risk := find_risk(run):
+            warning = f"{risk.describe(subject)}; that loss is not accepted yet"
+            print_note(as_warning(warning))
     else:
         click.echo(f"{subject} has no key or invitation to revoke")

@@ -5,6 +5,7 @@ options, and `runtime/federation/coordinator/serve.py` does the work.
 """
 
 import contextlib
+import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,22 @@ from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.storage.run_layout import split_checkpoint
+from diamond.runtime.storage.steps_at_risk import StepRange
+
+
+def _parse_step_ranges(
+    context: click.Context, parameter: click.Parameter, values: tuple[str, ...]
+) -> list[StepRange]:
+    """Converts the values of `--give-up`."""
+    ranges = []
+    for value in values:
+        match = re.fullmatch(r"([0-9]{1,12})-([0-9]{1,12})", value)
+        if not match or int(match[1]) > int(match[2]):
+            raise click.BadParameter(
+                "give the first and the last step that `serve` has named, as in 36-40"
+            )
+        ranges.append(StepRange(int(match[1]), int(match[2])))
+    return ranges
 
 
 @click.command(
@@ -64,8 +81,16 @@ from diamond.runtime.storage.run_layout import split_checkpoint
     help="Resume even if the learning rate, clipping, loss, average or exchanges have "
     "changed, or the data of a pipeline, whose epochs then count anew. "
     "The changes are logged in metrics.jsonl. Waiting sites follow a lower "
-    "rate by themselves, and have to join and agree again for anything else. Also "
-    "accept the loss of saved steps from which the run cannot go on.",
+    "rate by themselves, and have to join and agree again for anything else.",
+)
+@click.option(
+    "--give-up",
+    "given_up",
+    multiple=True,
+    callback=_parse_step_ranges,
+    metavar="FIRST-LAST",
+    help="Accept the loss of these saved steps, if the run cannot go on from them. "
+    "`serve` names the value whenever it waits for that. May be repeated.",
 )
 @click.option(
     "--hosts",
@@ -132,6 +157,7 @@ def serve(
     out: Path | None,
     branch_from: Path | None,
     change: bool,
+    given_up: list[StepRange],
     num_hosts: int | None,
     min_sites: int | None,
     refit: bool,
@@ -248,6 +274,7 @@ def serve(
             rebuilds=rebuild,
             branch_from=branch_from,
             may_change=change,
+            given_up=given_up,
             run=run,
             on_listening=invite_sites,
             plugins=digest_plugins(plugin_files),

@@ -14,6 +14,11 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
+from diamond.runtime.storage.steps_at_risk import (
+    find_risk,
+    is_single_pipeline,
+    read_last_step,
+)
 
 if TYPE_CHECKING:
     from diamond.runtime.monitoring.status import RunStatus
@@ -52,7 +57,8 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     from diamond.runtime.privacy.promise import TITLE, format_promise
     from diamond.runtime.training.saving.run_directory import list_runs
 
-    statuses = [read_status(run_dir) for run_dir in runs or list_runs(Path("runs"))]
+    run_dirs = runs or list_runs(Path("runs"))
+    statuses = [read_status(run_dir) for run_dir in run_dirs]
     if output_format == "json":
         print_json([asdict(run_status) for run_status in statuses])
     else:
@@ -61,12 +67,12 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
             norms = ["grad norm", *(_format_number(x.grad_norm) for x in statuses)]
             rows = [[*row, norm] for row, norm in zip(rows, norms, strict=True)]
         click.echo("\n".join(format_table(rows)))
-        for run_status in statuses:
+        for run_status, run_dir in zip(statuses, run_dirs, strict=True):
             if group := run_status.group:
                 click.echo(f"{run_status.run}: " + "\n  ".join(format_group(group)))
             elif run_status.members:
                 click.echo(_describe_members(run_status))
-            for remark in _iter_remarks(run_status):
+            for remark in _iter_remarks(run_status, run_dir):
                 click.echo(f"{run_status.run}: {remark}")
             if run_status.archived:
                 click.echo(_describe_archive(run_status))
@@ -99,11 +105,12 @@ def _format_row(run_status: "RunStatus") -> list[str]:
     ]
 
 
-def _iter_remarks(run_status: "RunStatus") -> Iterator[str]:
+def _iter_remarks(run_status: "RunStatus", run_dir: Path) -> Iterator[str]:
     """Yields lines on the work at risk, lost packets, skipped steps and changes."""
     from diamond.dsl.diagnostics.wording import format_count
 
     copy, group = run_status.copy, run_status.group
+    last_step = read_last_step(run_dir)
     # The copy is not needed as long as another replica still has the stage.
     has_replicas = group and any(site.replica for site in group.sites)
     lost = "a stage that all replicas lose" if has_replicas else "a lost stage"
@@ -111,10 +118,18 @@ def _iter_remarks(run_status: "RunStatus") -> Iterator[str]:
         advice = "" if run_status.process else "; serve again to collect it"
         yield f"training has ended, but the model is still at the sites{advice}"
     elif copy is not None:
-        cost = format_count(run_status.step - copy, "step")
+        cost = format_count(max(run_status.step, last_step) - copy, "step")
         yield f"the coordinator's copy is of step {copy:,}, so {lost} would cost {cost}"
     elif group and 0 < run_status.step != run_status.steps:
         yield f"the coordinator has no copy yet, so {lost} would cost all steps"
+    elif (
+        run_status.state.startswith("finished")
+        and is_single_pipeline(run_dir)
+        and (risk := find_risk(run_dir))
+    ):
+        yield f"in another round, {risk.describe('a site')}"
+    if not run_status.process and last_step > (run_status.checkpoint or 0):
+        yield f"the sites were told to save step {last_step:,}, and may have it too"
     for loss in run_status.packet_loss:
         yield loss.describe()
     if count := run_status.skipped_steps:

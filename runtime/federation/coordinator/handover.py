@@ -38,6 +38,10 @@ class _StoppedError(Exception):
     """The user has stopped the coordinator, or the sites have stayed away too long."""
 
 
+class _DesertedError(_StoppedError):
+    """The sites have stayed away too long."""
+
+
 class _NoSupplierError(Exception):
     """All remaining sites are connected, and none can supply the model."""
 
@@ -98,6 +102,7 @@ class Handover:
         self,
         collect: Callable[[], None],
         read: Callable[[], Sequence[Array]] | None = None,
+        copy_last_step: Callable[[], None] = lambda: None,
     ) -> None:
         """Obtains the model, and serves until every site has left with what it needs.
 
@@ -110,6 +115,7 @@ class Handover:
                 its own adapters. A replica may lack the model, because it was slow,
                 disconnected or invited later. It may also decline to send it, and a
                 revoked one is not waited for.
+            copy_last_step: Gets what another round would need, before any site leaves.
         """
         record = self._record
         gateway = self.gateway
@@ -125,6 +131,11 @@ class Handover:
                     collect()
                     record.has_model = True
                     gateway.save_record()
+            if record.has_model:
+                try:
+                    copy_last_step()
+                except _DesertedError:  # The sites that are here must still be let go.
+                    self._awaits_absent = False
             while self._stays or self._list_missing() or (read and gateway.connections):
                 while self._waiting:
                     _, (connection, offer) = self._waiting.popitem()
@@ -182,6 +193,10 @@ class Handover:
             if not connection.dropped_for
         ]
 
+    def list_awaited(self) -> set[int]:
+        """Returns the sites that are waited for, and have yet to answer the result."""
+        return self._list_missing() - {x.site for x in self.list_holders()}
+
     def read_inputs(self) -> dict[str, Any]:
         """Returns how to prepare the model's inputs, as most of its senders have it."""
         inputs: dict[str, Any] = parse_json(statistics.mode(self._inputs))
@@ -228,7 +243,7 @@ class Handover:
     def receive(
         self,
         needed: Collection[int],
-        take_transfer_message: Callable[[SiteConnection, TransferMessage], None]
+        take_transfer_message: Callable[[SiteConnection, TransferMessage], object]
         | None = None,
     ) -> Message | None:
         """Handles one event while any of some sites is `needed`.
@@ -247,9 +262,10 @@ class Handover:
             if is_watched and not is_staying and connection.number not in self._waiting:
                 asked_at = self._asked_at.setdefault(connection.number, now)
                 gateway.drop_if_hung(connection, asked_at, self.patience)
-        is_deserted = now > self._last_seen + AWAY_SECONDS and not self._stays
-        if self._should_stop() or is_deserted:
+        if self._should_stop():
             raise _StoppedError
+        if now > self._last_seen + AWAY_SECONDS and not self._stays:
+            raise _DesertedError
         for connection in gateway.list_ready():
             if connection.number not in self._told:
                 self._told.add(connection.number)

@@ -29,7 +29,7 @@ def recall_port(listen: str, run_dir: Path, progress: Progress) -> str:
             message = (
                 f"this run had port {earlier.port}, which is not free now, and the "
                 "sites invited so far still dial it: free it and serve with "
-                f"`--listen {earlier}`, or invite them again"
+                f"`--listen {earlier}`, or tell them the new address"
             )
             progress.note(as_warning(message))
             return listen

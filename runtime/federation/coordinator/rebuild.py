@@ -44,6 +44,7 @@ from diamond.runtime.federation.network.addresses import Address, parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
 from diamond.runtime.federation.network.hub import Event, Hub
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import (
     DamagedFileError,
     Record,
@@ -60,6 +61,7 @@ from diamond.runtime.hub.pretrained.pins import write_pin
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import LIST_FILE, label_sites, write_presence
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.system.notes import NoteFn
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.metrics import CONVERGED, MetricsLog
@@ -76,13 +78,14 @@ def rebuild_record(
     listen: str,
     timeout: float,
     min_sites: int | None,
-    may_change: bool,
+    accepted: AcceptedLosses,
     note: NoteFn,
     on_listening: Callable[[Address], None] = lambda address: None,
 ) -> None:
     """Gives `run` the record of the sites' run, unless it has a run by now.
 
-    The keyword arguments other than `note` are as in `ServeOptions`.
+    `min_sites` with checkpoints are enough, if it is given. `listen`, `timeout` and
+    `on_listening` are as in `ServeOptions`.
 
     Raises:
         SetupError: If the scheme has masks, or fewer sites than the sites' run.
@@ -114,7 +117,7 @@ def rebuild_record(
         num_sites,
         min_sites=min_sites,
         label=partial(label_sites, run.path),
-        may_lose=may_change,
+        accepted=accepted,
         fetched=fetched,
         archive_every=scheme.train.archive,
     )
@@ -254,9 +257,10 @@ class Answers:
 
     Args:
         max_sites: The most sites that the served scheme can have.
-        min_sites: With `may_lose`, so many sites with checkpoints are enough.
+        min_sites: So many sites with checkpoints are enough. By default, all must
+            answer, since the first may have been out of the run for days.
         label: Formats sites' numbers with their names.
-        may_lose: Whether the user accepts a start that may not be the latest.
+        accepted: The losses of steps that the user has accepted.
         fetched: The copy of a pipeline that the run directory has, if any.
         archive_every: The scheme's `archive`.
     """
@@ -266,17 +270,16 @@ class Answers:
         max_sites: int,
         min_sites: int | None,
         label: Callable[..., str],
-        may_lose: bool,
+        accepted: AcceptedLosses,
         fetched: FetchedCopy | None = None,
         archive_every: int | None = None,
     ) -> None:
         self._max_sites = max_sites
         self._label = label
-        self._may_lose = may_lose
+        self._accepted = accepted
         self._fetched = fetched
         self._archive_every = archive_every
-        # The first sites to answer may have been out of the run for days.
-        self._min_sites = min_sites if may_lose else None
+        self._min_sites = min_sites
         self._inventory: dict[int, Inventory] = {}
         self._backups: dict[int, RecordBackup] = {}
 
@@ -368,15 +371,20 @@ class Answers:
         if fallbacks and (not complete or complete[-1].step < max(fallbacks).step):
             by_step = {x.step: x for x in (*complete, *fallbacks)}
             complete = sorted(by_step.values())
-        if not complete or (complete[-1].step < last and not self._may_lose):
-            # Going on from an older one would delete the rest of this one.
-            step = last or max((x.step for x in found), default=0)
-            advice = "have each join with its old directory as --out"
-            if complete:
-                advice += f", or add --change to go on from step {complete[-1].step:,}"
-            elif backup.num_stages > 1:
-                advice += ", or serve with a copy of the lost directory as --out"
-            raise IncompleteError(
-                f"the sites lack a part of the checkpoint of step {step:,}: {advice}"
+        start = complete[-1].step if complete else 0
+        # The sites' backups lack the checkpoint that was saved last.
+        newest = max((x.step for x in valid or found), default=0)
+        steps = StepRange(start + 1, newest)
+        if complete and (start >= last or self._accepted.covers(steps)):
+            return complete
+        # Going on from an older one would delete the rest of this one.
+        advice = "have each join with its old directory as --out"
+        if complete:
+            advice += (
+                f", or add `{self._accepted.ask(steps)}` to go on from step {start:,}"
             )
-        return complete
+        elif backup.num_stages > 1:
+            advice += ", or serve with a copy of the lost directory as --out"
+        raise IncompleteError(
+            f"the sites lack a part of the checkpoint of step {newest:,}: {advice}"
+        )

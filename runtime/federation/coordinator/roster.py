@@ -60,6 +60,7 @@ class Roster:
             self._publish()
         elif header["kind"] == Hello.kind:
             self._authority.mark_invitation(connection.site, "held")
+            self._authority.note_arrival(connection.site)
         elif header["kind"] == Fail.kind:
             self._authority.mark_invitation(connection.site, "returned")
 

@@ -64,6 +64,7 @@ from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.new_data import report_new_data
 from diamond.runtime.federation.state import branches
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.changes import RestartError
 from diamond.runtime.federation.state.growth import (
     check_served_changes,
@@ -82,6 +83,7 @@ from diamond.runtime.hub.imported.open import open_imported
 from diamond.runtime.hub.pretrained.peft_folder import list_peft_files, read_peft_folder
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
@@ -112,8 +114,8 @@ class ServeOptions:
         log: Receives the numbers of each record in the metrics log.
         refits: Whether a finished model that learns by sums is fitted again.
         branch_from: A checkpoint of another served run, from which this one starts.
-        may_change: Whether to go on from checkpoints that had other settings, or
-            from an earlier one if the sites lack the latest.
+        may_change: Whether to go on from checkpoints that had other settings.
+        given_up: The saved steps whose loss the user accepts.
         rebuilds: Whether to recover the record from the sites, if there is none.
         run: The result of `open_run` for `run_dir`, if the caller holds it already.
         on_listening: Gets the address whenever the port has been opened.
@@ -133,6 +135,7 @@ class ServeOptions:
     refits: bool = False
     branch_from: Path | None = None
     may_change: bool = False
+    given_up: Sequence[StepRange] = ()
     rebuilds: bool = False
     run: RunDirectory | None = None
     on_listening: Callable[[Address], None] = lambda address: None
@@ -158,6 +161,9 @@ def serve_sites(
         RunInterruptedError: If a signal stopped the run before the model was here.
         RunError: If training has ended, and no site has supplied the model.
     """
+    accepted = AcceptedLosses(
+        options.run_dir, options.given_up, may_change=options.may_change
+    )
     if options.rebuilds:
         listen = recall_port(options.listen, options.run_dir, progress)
         with _hold_run(scheme, options) as run:
@@ -166,8 +172,9 @@ def serve_sites(
                 run,
                 listen=listen,
                 timeout=options.timeout,
-                min_sites=options.min_sites,
-                may_change=options.may_change,
+                # A site that has not answered keeps any later steps, and is refused.
+                min_sites=options.min_sites if options.may_change else None,
+                accepted=accepted,
                 note=progress.note,
                 on_listening=options.on_listening,
             )
@@ -176,10 +183,12 @@ def serve_sites(
         raise SetupError("--refit is for learning by sums: raise `steps` to train on")
     if options.stays and serving.hosted is None:
         raise SetupError(CANNOT_STAY)
-    accepts_loss = options.may_change
+    may_change_data = options.may_change
     while True:
         try:
-            return _serve(serving, options, progress, accepts_loss=accepts_loss)
+            return _serve(
+                serving, options, progress, accepted, may_change_data=may_change_data
+            )
         except RestartError as error:
             port = error.port
             progress.note(f"{error}; all sites describe their data anew, for step 0")
@@ -193,7 +202,9 @@ def serve_sites(
                     # The user has judged the change by the outdated record.
                     options = replace(options, may_change=False)
             serving = _choose_serving(scheme, options)
-        accepts_loss = False  # The run now has other steps than the user knew of.
+        # The run now has other steps than the user knew of.
+        accepted.expire()
+        may_change_data = False
         # Serving anew closes all connections, and the sites reconnect by themselves.
         # The port must therefore stay the same, even if the system had chosen it.
         address = parse_address(options.listen)._replace(port=port)
@@ -223,8 +234,9 @@ def _serve(
     serving: Serving[Any],
     options: ServeOptions,
     progress: Progress,
+    accepted: AcceptedLosses,
     *,
-    accepts_loss: bool,
+    may_change_data: bool,
 ) -> tuple[RunSpec, TrainingResult]:
     """Opens the port, and serves the run until it ends or has to be served anew."""
     scheme = serving.scheme
@@ -244,10 +256,17 @@ def _serve(
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(_hold_run(scheme, options))
         record, spec = _open_record(
-            serving=serving, text=text, run=run, options=options, progress=progress
+            serving=serving,
+            text=text,
+            run=run,
+            options=options,
+            progress=progress,
+            accepted=accepted,
         )
         # Like a loss, other data is accepted only at the start that the user has made.
-        asks_for_data = accepts_loss and spec and serving.may_change_data(spec, record)
+        asks_for_data = (
+            may_change_data and spec and serving.may_change_data(spec, record)
+        )
         start = None
         # Whether a finished run has steps left for a change depends on its new data.
         if spec and not (asks_for_data and record.saved_step >= spec.num_steps):
@@ -277,7 +296,7 @@ def _serve(
         saved_work = SavedWork(
             record,
             authority,
-            accepts_loss=accepts_loss,
+            accepted=accepted,
             note=progress.note,
             is_rebuilt=options.rebuilds,
         )
@@ -347,6 +366,8 @@ def _serve(
         )
         if record.result is None:
             start = start or _plan_start(serving, spec, record, options, progress)
+            if start.changes:
+                accepted.note_other_change()
             record.meta = spec.meta
             result = _train(
                 serving=serving,
@@ -389,6 +410,7 @@ def _open_record(
     run: RunDirectory,
     options: ServeOptions,
     progress: Progress,
+    accepted: AcceptedLosses,
 ) -> tuple[Record, RunSpec | None]:
     """Returns the run's record, and its spec if the data's shapes are known."""
     scheme = serving.scheme
@@ -425,7 +447,7 @@ def _open_record(
         record.format = record.format if record.saved else FORMAT_VERSION
         return record, None
     spec = _plan(serving, record, options, progress)
-    serving.recut(spec, record, options.may_change, progress.note)
+    serving.recut(spec, record, accepted, progress.note)
     if refits:
         plan_served_start(
             spec=spec,

@@ -43,6 +43,7 @@ from diamond.runtime.federation.spec.run_spec import SpecT
 from diamond.runtime.federation.spec.summaries import make_stand_in
 from diamond.runtime.federation.stages.readers import describe_readers
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.growth import add_sites, record_batch
 from diamond.runtime.federation.state.record import Record, read_record
@@ -114,7 +115,9 @@ class Serving(ABC, Generic[SpecT]):
     def plan(self, record: Record, root: Path, run_dir: Path, note: LogFn) -> SpecT:
         """Plans the spec on made-up data, with the shapes that the record has."""
 
-    def recut(self, spec: SpecT, record: Record, may_change: bool, note: LogFn) -> None:
+    def recut(
+        self, spec: SpecT, record: Record, accepted: AcceptedLosses, note: LogFn
+    ) -> None:
         """Chooses the start of a run whose sites now hold other parts of the model."""
 
     def may_change_data(self, spec: SpecT, record: Record) -> bool:
@@ -293,10 +296,10 @@ class StageServing(Serving[PipelineSpec]):
         record.gathered[SUMMARY][1:] = [None] * (self.num_sites - 1)
 
     def recut(
-        self, spec: PipelineSpec, record: Record, may_change: bool, note: LogFn
+        self, spec: PipelineSpec, record: Record, accepted: AcceptedLosses, note: LogFn
     ) -> None:
         """Starts from the coordinator's copy."""
-        plan_recut(spec, record, may_change, note)
+        plan_recut(spec, record, accepted, note)
 
     def may_change_data(self, spec: PipelineSpec, record: Record) -> bool:
         """Returns whether other data would be trained on. Epochs then count anew."""

@@ -225,6 +225,8 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
             message, site.connection.site, self.now(), first_save=site.first_save
         )
         given = message.instruction.with_due(due)
+        if given.saves and not given.restores:
+            self._record_order(given.step)
         if isinstance(message, rounds.Train):
             site.instruction = given
             site.history = self._history
@@ -303,6 +305,7 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
             record.saved = [x for x in record.saved if x != self._withdrawn]
             record.archived = [x for x in record.archived if x != self._withdrawn]
             record.history = ""  # Nor may a restart adopt it.
+            record.ordered_step = 0
             self._save_record()
 
     @abstractmethod
@@ -374,19 +377,36 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
             self._save_record()
         self._num_evaluations = num_evaluations
 
+    def _record_order(self, step: int) -> None:
+        """Stores that the sites may have `step` from now on, whatever happens here."""
+        record = self._record
+        if step > max(record.saved_step, record.ordered_step):
+            record.ordered_step = step
+            self._gateway.save_record()
+
     def _save_record(self) -> None:
         """Stores the record once training has changed it."""
         self._gateway.save_record()
 
-    def _record_checkpoint(self, step: int, history: str, best: int | None) -> None:
-        """Records a checkpoint, beside which the sites keep that of step `best`."""
+    def _record_checkpoint(
+        self, step: int, history: str, best: int | None, *, is_whole: bool = True
+    ) -> None:
+        """Records a checkpoint, beside which the sites keep that of step `best`.
+
+        Unless it `is_whole`, a start from it needs more sites than have reported it.
+        """
         if CheckpointId(step, history) == self._withdrawn:
             return
         self._warn_if_unevaluated(self._record.saved_step)
         every = self._spec.session.scheme.train.archive
-        self._record.add_saved(step, history, best, every)
+        savers = self._list_savers()
+        # Without savers, the checkpoint is from before this command.
+        absentees = set(range(self._spec.num_sites)) - set(savers) if savers else ()
+        self._record.add_saved(step, history, best, every, absentees)
+        if is_whole and self._record.ordered_step <= step:
+            self._record.ordered_step = 0
         self._save_record()
-        if savers := self._list_savers():
+        if savers:
             self._gateway.saved_work.note_checkpoint(savers)
 
     def _list_savers(self) -> list[int]:

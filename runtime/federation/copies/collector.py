@@ -54,6 +54,7 @@ class CopyCollector:
         gateway: Has the record and the connections.
         choose_best: Returns the one among some steps that `keep` prefers, if any.
         copy_every: The least seconds between the starts of two copies.
+        is_last: Whether the run has ended, so that only its last step is wanted.
     """
 
     def __init__(
@@ -62,7 +63,10 @@ class CopyCollector:
         gateway: Gateway,
         choose_best: Callable[[list[int]], int | None],
         copy_every: float,
+        *,
+        is_last: bool = False,
     ) -> None:
+        self._is_last = is_last
         self._choose_best = choose_best
         self._copy_every = copy_every
         self._spec = spec
@@ -81,10 +85,12 @@ class CopyCollector:
         self._failed = set[tuple[int, CheckpointId]]()
         self._unwilling = set[int]()  # These connections may send no copies.
         self._warnings = set[str]()
-        self._has_inputs = False
+        self._has_inputs = is_last  # The final model has brought them.
         self._begun_at = 0.0  # This is when the latest copy was asked for.
         self._gauge: Gauge | None = None  # Only a last copy shows its progress.
         self._noted_at = self._next_copy_at = -math.inf
+        if is_last:
+            return
         if problem := self._copy_store.explain_lack_of_room(
             self._copy_store.handover_bytes
         ):
@@ -94,6 +100,20 @@ class CopyCollector:
     def list_copies(self) -> list[CheckpointId]:
         """Returns the copies that are not known to be damaged, oldest first."""
         return [x for x in self._copy_store.copies if (_STORE, x) not in self._failed]
+
+    def list_uploading(self) -> list[SiteConnection]:
+        """Returns the connections that still owe a part of the present copy."""
+        return [x.connection for x in self._collected if not x.source.is_whole]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a copy is arriving, or is being written."""
+        return bool(self._collected or self._jobs)
+
+    @property
+    def wants_copy(self) -> bool:
+        """Whether a checkpoint lacks its copy, and nothing here has ruled that out."""
+        return bool(self._list_wanted(wire.LAST_COPY))
 
     def supply(
         self,
@@ -241,13 +261,15 @@ class CopyCollector:
             except OSError as error:
                 transfer.source.has_failed = True
                 self._warn(f"a stage cannot be stored here: {format_reason(error)}")
+        if self._gauge:
+            self._gauge.add(message.num_bytes)
         return True
 
     def tick(self, purpose: str = wire.COPY) -> None:
         """Advances the present copy, or begins the next one."""
         self._advance()
         is_due = purpose == wire.LAST_COPY or time.monotonic() >= self._next_copy_at
-        if is_due and not (self._collected or self._jobs or self._downloads):
+        if is_due and not (self.is_busy or self._downloads):
             with wrap_os_errors(f"{self._gateway.run_dir} cannot be used", RunError):
                 self._collect(purpose)
 
@@ -298,7 +320,9 @@ class CopyCollector:
         """Returns the checkpoints to copy: the last, and any that may be the best."""
         saved = self._record.saved
         wanted = saved[-1:] + saved[:-MAX_TO_KEEP]
-        if purpose == wire.LAST_COPY and self._spec.session.scheme.train.keep:
+        if self._is_last:
+            wanted = saved[-1:]
+        elif purpose == wire.LAST_COPY and self._spec.session.scheme.train.keep:
             wanted = saved[::-1]
         # On a slow link there is always a newer one, so the two take turns.
         elif self._copy_store.copies[-1:] == [self._last_collected]:
@@ -306,12 +330,17 @@ class CopyCollector:
         return [x for x in wanted if self._is_worth_copying(x)]
 
     def _is_worth_copying(self, checkpoint: CheckpointId) -> bool:
-        # A copy names the present settings, so it cannot be from before a change. Nor
-        # may it take the place of a final model.
+        step = checkpoint.step
+        if self._is_last:
+            has_place = checkpoint in self._record.saved[-1:]
+        else:  # No copy may take the place of a final model.
+            model_steps = self._copy_store.model_steps
+            has_place = step < self._spec.num_steps and step not in model_steps
+        # A copy names the present settings, so it cannot be from before a change.
         return (
-            self._record.changed_step < checkpoint.step < self._spec.num_steps
+            has_place
+            and step > self._record.changed_step
             and checkpoint not in self._copy_store.copies
-            and checkpoint.step not in self._copy_store.model_steps
             and (_STORE, checkpoint) not in self._failed
         )
 
@@ -325,7 +354,7 @@ class CopyCollector:
             if partial_copy.replica in grid.list_whole_teams(present):
                 self._ask_team(present, purpose)
                 return
-            if self._record.saved[-1:] == self._paused_at:
+            if self._record.saved[-1:] == self._paused_at and not self._is_last:
                 return  # Its team is waited for until the others have saved without it.
         for checkpoint in self._list_wanted(purpose):
             holders = self._find_holders(checkpoint)
@@ -347,9 +376,10 @@ class CopyCollector:
         ]
         title = f"copying step {checkpoint.step:,} from the sites"
         if purpose == wire.LAST_COPY:
-            self._note(
-                f"{title}, which another cut would need; Ctrl-C again skips that"
-            )
+            reason = "which another cut would need; Ctrl-C again skips that"
+            if self._is_last:
+                reason = "so that another round can go on without one of their disks"
+            self._note(f"{title}, {reason}")
             self._gauge = Gauge(title, self._copy_store.num_bytes, self._note)
             self._gauge.skip(sum(x.request.start for x in self._collected))
         elif not (self._last_collected or self._copy_store.copies):
@@ -375,8 +405,9 @@ class CopyCollector:
         # The best copy stays until a better one is here, which may never happen.
         copied = [step for step, _ in (*self._copy_store.copies, checkpoint)]
         self._copy_store.checkpoints.best_step = self._choose_best(copied)
+        tokenizer = self._gateway.model.tokenizer
         try:
-            self._copy_store.write(uploads, self._gateway.model.tokenizer)
+            self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
         except (Failure, OSError) as error:
             self._failed.add((_STORE, checkpoint))
             self._warn(
@@ -389,7 +420,9 @@ class CopyCollector:
         self._next_copy_at = self._begun_at + self._copy_every
         self._has_inputs |= uploads[0].inputs is not None
         now = time.monotonic()
-        if (
+        if self._is_last:
+            self._note(f"the last step, {checkpoint.step:,}, is copied here")
+        elif (
             now >= self._noted_at + NOTE_SECONDS
             and checkpoint in self._copy_store.copies[-1:]
         ):
@@ -444,16 +477,11 @@ class CopyCollector:
             is_away = {x.connection.site for x in self._collected} - set(
                 self._find_present()
             )
-            if is_away or not (self._collected or self._jobs):
+            if is_away or not self.is_busy:
                 break
             connection, message = self._gateway.receive(POLL_SECONDS) or (None, None)
-            if (
-                connection
-                and isinstance(message, Message)
-                and self.receive(connection, message)
-                and self._gauge
-            ):
-                self._gauge.add(message.num_bytes)
+            if connection and isinstance(message, Message):
+                self.receive(connection, message)
         self.close()
         if lacking := self._list_wanted(wire.LAST_COPY):
             step = lacking[0].step

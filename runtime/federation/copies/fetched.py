@@ -62,10 +62,9 @@ def read_fetched_copy(run: RunDirectory, note: NoteFn) -> FetchedCopy | None:
     """Returns what `run` has of a pipeline, or None unless `has_copy`."""
     if not has_copy(run):
         return None
-    checkpoints = CheckpointReader(run.checkpoints)
     copies = []
     meta: Meta = {}
-    for step in _list_copied_steps(run):
+    for step, checkpoints in _list_copied_steps(run):
         folder = checkpoints.path(step)
         try:
             # The coordinator may have deleted a step while it was being fetched.
@@ -81,6 +80,13 @@ def read_fetched_copy(run: RunDirectory, note: NoteFn) -> FetchedCopy | None:
     return FetchedCopy(copies=copies, meta=meta, backup=backup)
 
 
-def _list_copied_steps(run: RunDirectory) -> list[int]:
-    cuts = CheckpointReader(run.checkpoints).list_metadata(CUT)
-    return [step for step, cut in cuts if cut]
+def _list_copied_steps(run: RunDirectory) -> list[tuple[int, CheckpointReader]]:
+    """Returns each copy's step with the reader of its folder, oldest first."""
+    readers = [CheckpointReader(x.checkpoints) for x in (run.last_copy, run)]
+    by_step = {
+        step: reader
+        for reader in readers
+        for step, cut in reader.list_metadata(CUT)
+        if cut
+    }
+    return sorted(by_step.items())

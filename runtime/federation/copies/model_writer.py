@@ -36,15 +36,18 @@ class ModelWriter:
     Args:
         spec: The planned run.
         folder: Where the checkpoints are stored.
+        run: Has the digests of the base. By default, it is the parent of `folder`.
 
     Attributes:
         store: The checkpoints.
         frozen_bytes: The size of the frozen parameters that have to be stored.
     """
 
-    def __init__(self, spec: PipelineSpec, folder: Path) -> None:
+    def __init__(
+        self, spec: PipelineSpec, folder: Path, run: RunDirectory | None = None
+    ) -> None:
         self._spec = spec
-        self._run = RunDirectory(folder.parent)
+        self._run = run or RunDirectory(folder.parent)
         scheme = spec.session.scheme
         in_base = spec.shards.by_parameter
         self._base: NamedLayouts = {}
@@ -58,7 +61,8 @@ class ModelWriter:
         self.frozen_bytes = count_bytes(list(stored.values()))
         # Within a run, the settings and the shapes determine the frozen values.
         origin = json.dumps([spec.job.store.meta["fields"], stored], sort_keys=True)
-        self.store = StreamedStore(folder, self._made, self._iter_made, origin)
+        warn = spec.job.store.warn
+        self.store = StreamedStore(folder, self._made, self._iter_made, origin, warn)
 
     def save(
         self,

@@ -7,8 +7,10 @@ from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.copies.store import CopyStore
 from diamond.runtime.federation.stages.spec import PipelineSpec
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.cuts import is_recut
 from diamond.runtime.federation.state.record import Record
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.system.notes import NoteFn, as_warning
 
 _WAY_OUT = (
@@ -18,17 +20,17 @@ _WAY_OUT = (
 
 
 def plan_recut(
-    spec: PipelineSpec, record: Record, may_change: bool, note: NoteFn
+    spec: PipelineSpec, record: Record, accepted: AcceptedLosses, note: NoteFn
 ) -> None:
     """Has the record start from the newest copy, if the spec has another cut.
 
     Raises:
-        SetupError: If there is no copy, or steps would be lost without `may_change`.
+        SetupError: If there is no copy, or steps would be lost that are not accepted.
     """
     if not (record.saved and is_recut(record.meta, spec.meta)):
         return
     copy_store = CopyStore(spec)
-    last = record.saved_step
+    last = max(record.saved_step, record.ordered_step)
     checkpoint = next(filter(copy_store.verify, reversed(copy_store.copies)), None)
     problem = "other stages or sites have to start from the coordinator's copy"
     if checkpoint is None:
@@ -37,21 +39,27 @@ def plan_recut(
     copied = copy_store.checkpoints.all_steps()
     earlier = [x for x in record.saved if x.step < step]
     losses = []
-    if step < last:
-        losses.append(f"the {format_count(last - step, 'step')} after step {step:,}")
+    lost_steps = [x.step for x in record.archived]
+    if step < record.saved_step:
+        count = format_count(last - step, "step")
+        losses.append(f"the {count} after step {step:,} (up to step {last:,})")
+        lost_steps += [step + 1, last]
     if spec.session.scheme.train.keep:
-        lacking = (x.step for x in earlier if x.step not in copied)
+        lacking = [x.step for x in earlier if x.step not in copied]
         losses += [f"step {x:,} (which may be the best)" for x in lacking]
+        lost_steps += lacking
     advice = f"{_WAY_OUT}; or" if losses else "branch from them first, and then"
     if record.archived:
         steps = ", ".join(str(x.step) for x in record.archived)
         losses.append(f"the steps that the sites have archived ({steps})")
     if lost := " and ".join(losses):
-        if not may_change:
+        if not accepted.covers(span := StepRange(min(lost_steps), max(lost_steps))):
             raise SetupError(
-                f"{problem}, which lacks {lost}: {advice} pass --change to do without"
+                f"{problem}, which lacks {lost}: {advice} add `{accepted.ask(span)}` "
+                "to do without"
             )
         note(as_warning(f"the copy lacks {lost}, so the run does without"))
     note(f"the model is cut anew, and all sites start from the copy of step {step:,}")
     record.saved = [*(x for x in earlier if x.step in copied), checkpoint]
     record.archived = []  # No branch could start from the former stages.
+    record.ordered_step = 0

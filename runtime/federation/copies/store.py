@@ -2,7 +2,8 @@
 
 `sample` and `export` can therefore read one, and it can be cut anew. A copy has the
 state of one replica, under the names that `StagePlace` gives it. Unlike the final
-model, it records a history, so that training can go on from it.
+model, it records a history, so that training can go on from it. The copy of a finished
+run's last step lies apart, in `RunDirectory.last_copy`.
 """
 
 import contextlib
@@ -13,7 +14,9 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.checkpoints import CorruptCheckpointError, manifest
+from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.checkpoints.reshard import get_state_prefix
+from diamond.runtime.checkpoints.store import CheckpointStore
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies.model_writer import ModelWriter
@@ -29,12 +32,10 @@ from diamond.runtime.federation.stages.saved_arrays import (
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
 from diamond.runtime.federation.state.site_store import HISTORY, read_checkpoint_ids
-from diamond.runtime.storage.run_layout import DISCLOSURES
+from diamond.runtime.storage.run_layout import COPIED_REPLICA, DISCLOSURES, MAX_TO_KEEP
 from diamond.runtime.training.saving.restore import EXCHANGE_PREFIXES, format_stage
 
-# These keys of a copy's metadata say who has trained it, and under which cut.
-REPLICA = "copied_replica"
-CUT = "copied_cut"
+CUT = "copied_cut"  # In a copy's metadata, this says under which cut it was trained.
 MODEL_HISTORY = "model_history"  # This says of which checkpoint a final model is.
 
 
@@ -55,19 +56,29 @@ class CopyStore:
         self._run = spec.job.store.run
         self.writer = ModelWriter(spec, folder=self._run.checkpoints)
         self.checkpoints = self.writer.store
+        self._last_writer = ModelWriter(
+            spec, folder=self._run.last_copy.checkpoints, run=self._run
+        )
+        self._last = self._last_writer.store
         self.stages = [SavedArrays(spec, x) for x in range(spec.num_stages)]
         sent = [*IN_GENERAL, *list_sent_norms(spec.session.scheme, ()).values()]
         self.meta = spec.job.store.meta | {DISCLOSURES: sent}
         self._refresh()
         self.model_steps = set(self.checkpoints.all_steps()) - {
-            x.step for x in self.copies
+            x.step for x in self.copies if self._stores[x] is self.checkpoints
         }
         self.checkpoints.kept_steps = self.model_steps
         self.model_bytes = sum(count_packed_bytes(x.model) for x in self.stages)
         self.num_suppliers = spec.count_suppliers()
 
     def _refresh(self) -> None:
-        self.copies = [x for x in read_checkpoint_ids(self.checkpoints) if x.history]
+        self._stores: dict[CheckpointId, CheckpointStore] = {
+            checkpoint: store
+            for store in (self._last, self.checkpoints)
+            for checkpoint in read_checkpoint_ids(store)
+            if checkpoint.history
+        }
+        self.copies = sorted(self._stores)
 
     @property
     def num_bytes(self) -> int:
@@ -96,8 +107,13 @@ class CopyStore:
         prefix = get_state_prefix(name)
         return prefix + self._format_suffix(stage) + name.removeprefix(prefix)
 
-    def write(self, uploads: Sequence[Upload], tokenizer: str | None) -> None:
-        """Saves the whole uploads of a team as a copy, and then deletes older ones."""
+    def write(
+        self, uploads: Sequence[Upload], tokenizer: str | None, *, is_last: bool = False
+    ) -> None:
+        """Saves the whole uploads of a team as a copy, and then deletes older ones.
+
+        With `is_last`, the run has ended at that step, and its model is here.
+        """
         layouts = {
             self._to_saved(stage, name): layout
             for stage, own in enumerate(self.stages)
@@ -116,13 +132,18 @@ class CopyStore:
         step, history = uploads[0].checkpoint
         about = {
             HISTORY: history,
-            REPLICA: uploads[0].source.replica,
+            COPIED_REPLICA: uploads[0].source.replica,
             CUT: list(read_cut(self._spec.meta)),
         }
+        writer = self._last_writer if is_last else self.writer
         try:
-            self.writer.save(step, layouts, iter_arrays(), self.meta | about)
+            writer.save(step, layouts, iter_arrays(), self.meta | about)
+            # The last step of an earlier round is rotated out like any other copy.
+            steps = {step, *(x.step for x in self.copies)}
+            for old_step in sorted(steps)[:-MAX_TO_KEEP]:
+                self._last.discard(old_step)
         finally:
-            self._spec.job.store.checkpoints.discard_incomplete()
+            writer.store.discard_incomplete()
             self._refresh()
 
     def write_inputs(
@@ -138,14 +159,23 @@ class CopyStore:
         """Returns whether a copy is intact, and sets a damaged one aside."""
         if checkpoint not in self.copies:
             return False
-        folder = self.checkpoints.path(checkpoint.step)
+        store = self._stores[checkpoint]
+        folder = store.path(checkpoint.step)
         try:
             manifest.check_files(manifest.read_manifest(folder), folder)
         except CorruptCheckpointError as error:
             with contextlib.suppress(FileNotFoundError):
-                self._spec.job.store.checkpoints.quarantine(checkpoint.step, str(error))
+                store.quarantine(checkpoint.step, str(error))
             self._refresh()
         return checkpoint in self.copies
+
+    def adopt_as_model(self, checkpoint: CheckpointId) -> bool:
+        """Lets an intact copy stand in for the final model, if there is such a copy."""
+        if not self.verify(checkpoint):
+            return False
+        if self._stores[checkpoint] is self._last:
+            copy_checkpoint(self._last.path(checkpoint.step), self._run)
+        return True
 
     def has_model(self, checkpoint: CheckpointId) -> bool:
         """Returns whether an earlier end of the run has left this model intact."""
@@ -164,9 +194,10 @@ class CopyStore:
         """Fills `source` with one stage of a copy, unless that is damaged or gone."""
         if not self.verify(checkpoint):
             return
-        regions = self.checkpoints.open_separate(checkpoint.step)
+        store = self._stores[checkpoint]
+        regions = store.open_separate(checkpoint.step)
         own = self.stages[stage]
-        meta = self.checkpoints.metadata(checkpoint.step)
+        meta = store.metadata(checkpoint.step)
         suffix = self._format_suffix(stage)
         # A codec spans the parameters of one stage, and may count on all replicas.
         is_same_cut = meta.get(CUT) == list(read_cut(self._spec.meta))
@@ -175,12 +206,10 @@ class CopyStore:
             for leaf in regions.records
             if is_same_cut or not leaf.name.startswith(EXCHANGE_PREFIXES)
         )
-        source.replica = meta.get(REPLICA) if is_same_cut else None
+        source.replica = meta.get(COPIED_REPLICA) if is_same_cut else None
         source.lacks = own.fit(saved)
         layouts = own.select(source.lacks)
-        source.fingerprint = packing.fingerprint_checkpoint(
-            self.checkpoints.path(checkpoint.step)
-        )
+        source.fingerprint = packing.fingerprint_checkpoint(store.path(checkpoint.step))
         source.size = count_packed_bytes(layouts)
         names = {name: self._to_saved(stage, name) for name in layouts}
         for octets in packing.pack_checkpoint(regions, layouts, names):
@@ -188,6 +217,7 @@ class CopyStore:
 
     def discard_after(self, step: int) -> None:
         """Deletes the later copies, but not the model of a run that had ended."""
-        for later in (x.step for x in self.copies if x.step > step):
-            self.checkpoints.discard(later)
+        for checkpoint, store in self._stores.items():
+            if checkpoint.step > step:
+                store.discard(checkpoint.step)
         self._refresh()

@@ -2,8 +2,8 @@
 
     authority.key   the random seed of the run's two signing keys
     sites.json      the scheme's name, the default address, and for each site its name,
-                    its certificate, the digests of its invitations, and the last
-                    address that one of them named instead of the default
+                    its certificate, the digests of its invitations, the loss that the
+                    latest accepts, and the addresses that it knows and should know
 
 One signing key signs the certificates, and the other lets a new site pass the TLS
 handshake in order to enrol (see `certificates.py`).
@@ -22,7 +22,7 @@ import time
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates
@@ -47,6 +47,7 @@ from diamond.runtime.storage.sites import (
     check_version,
     label_sites,
 )
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 KEY_FILE = "authority.key"
@@ -72,6 +73,9 @@ class _Site:
     use: str = "spent"
     # This is true from the enrolment until the site has a checkpoint of the run.
     is_new: bool = False
+    # These are the first and the last of the steps that its latest invitation gives up.
+    gives_up: list[int] = field(default_factory=list)
+    address: str = ""  # the coordinator's address, as far as the site has been told
 
     @property
     def is_enrolled(self) -> bool:
@@ -90,6 +94,18 @@ class _List:
     # These two are not in `_Site`, because they outlast a revocation.
     names: dict[int, str] = field(default_factory=dict)
     addresses: dict[int, str] = field(default_factory=dict)
+    given_address: str = ""  # the last `--address` of `serve`
+
+    def find_target(self, site: int) -> str:
+        """Returns the address at which a site should look for the coordinator."""
+        return self.addresses.get(site, self.address)
+
+
+class Move(NamedTuple):
+    """A site knows the coordinator by an `old` address, instead of the `new` one."""
+
+    old: str
+    new: str
 
 
 class Authority:
@@ -145,6 +161,7 @@ class Authority:
                     listing.sites = former.sites
                     listing.names = former.names
                     listing.addresses = former.addresses
+                    listing.given_address = former.given_address
                 authority._write(listing)
         return authority
 
@@ -187,18 +204,48 @@ class Authority:
             default = parse_address(listing.address)
             listing.address = str(default._replace(port=default.port or port))
 
+    def record_address(self, address: str) -> None:
+        """Makes the `--address` of `serve` that of all sites, if it is a new one.
+
+        Otherwise, a site keeps any other address with which it was invited.
+        """
+        with self._editing() as listing:
+            if address != listing.given_address:
+                listing.given_address = address
+                listing.addresses |= dict.fromkeys(listing.sites, address)
+
+    def list_moves(self) -> dict[int, Move]:
+        """Returns the sites that have not connected since their address changed."""
+        listing = self._read()
+        return {
+            site: Move(entry.address, listing.find_target(site))
+            for site, entry in listing.sites.items()
+            if entry.address != listing.find_target(site)
+        }
+
+    def note_arrival(self, site: int) -> None:
+        """Records that a site has found the coordinator at its present address."""
+        with self._editing() as listing:
+            if entry := listing.sites.get(site):
+                entry.address = listing.find_target(site)
+
     def invite(
         self,
         site: int,
         address: str | None = None,
         name: str | None = None,
         expires: int = 0,
+        gives_up: StepRange | None = None,
     ) -> str:
         """Returns a new invitation, which replaces the site's unused one.
 
         The site's present certificate stays valid until the invitation is used. If
         `expires` is not 0, the invitation must be used before that time, in seconds
         since 1970. Without `name`, the site keeps the name that it has.
+
+        The invitation accepts the loss of the steps in `gives_up`, which the caller has
+        to show. But one that leads a site to another address accepts nothing, since it
+        may be meant only for that.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         with self._editing() as listing:
@@ -219,6 +266,9 @@ class Authority:
             entry.invited = _digest(secret)
             entry.expires = expires
             entry.use = "spent"
+            is_move = entry.address not in ("", str(target))
+            entry.gives_up = list(gives_up) if gives_up and not is_move else []
+            entry.address = str(target)
         invited = self._make_invitation(listing, site, str(target), secret)
         return format_invitation(invited)
 
@@ -229,7 +279,8 @@ class Authority:
 
         Unlike `invite`, this replaces no valid invitation, which may be on its way to
         the site. Its secret is derived from the run's key and the time of expiry, so
-        each start of `serve` finds the same one, although none is stored.
+        each start of `serve` finds the same one, although none is stored. It
+        accepts no loss, since nobody has asked for it.
 
         Args:
             site: The site's index.
@@ -245,12 +296,15 @@ class Authority:
                 entry.invited = _digest(self._derive_secret(site, expires))
                 entry.expires = expires
                 entry.use = "spent"
+                entry.gives_up = []
             secret = self._derive_secret(site, entry.expires)
             if _digest(secret) != (entry.invited or entry.used):
                 return None
             if address is not None:
                 listing.addresses[site] = address
-        target = listing.addresses.get(site, listing.address)
+            target = listing.find_target(site)
+            if not entry.is_enrolled:
+                entry.address = target
         return self._make_invitation(listing, site, target, secret)
 
     def _derive_secret(self, site: int, expires: int) -> bytes:
@@ -356,9 +410,17 @@ class Authority:
             "same --out"
         )
 
-    def list_new(self) -> set[int]:
-        """Returns the sites that have had no checkpoint since they were invited."""
-        return {site for site, entry in self._read().sites.items() if entry.is_new}
+    def accepts_loss(self, site: int) -> bool:
+        """Returns whether a site's latest invitation gives up any steps."""
+        return bool(self._read().sites.get(site, _Site()).gives_up)
+
+    def list_accepted_losses(self) -> dict[int, StepRange]:
+        """Returns what the used invitations give up, until their sites have saved."""
+        return {
+            site: StepRange(*entry.gives_up)
+            for site, entry in self._read().sites.items()
+            if entry.is_new and entry.gives_up
+        }
 
     def mark_saved(self, sites: Collection[int]) -> None:
         """Records that sites have a checkpoint, so that they are no longer new."""
@@ -425,10 +487,16 @@ class Authority:
                 listing.sites[int(site)] = _Site(**entry)
                 for key, value in entry.items():
                     check_type(type(getattr(_Site(), key)), value)
+                if steps := entry.get("gives_up"):
+                    StepRange(*(check_type(int, step) for step in steps))
             for site, name in check_type(dict, fields.get("names", {})).items():
                 listing.names[int(site)] = check_type(str, name)
             for site, address in check_type(dict, fields.get("addresses", {})).items():
                 listing.addresses[int(site)] = check_type(str, address)
+            listing.given_address = check_type(str, fields.get("given_address", ""))
+        for site, entry in listing.sites.items():
+            # Before version 6, the list did not say which address a site knows.
+            entry.address = entry.address or listing.find_target(site)
         return listing
 
     def _write(self, listing: _List) -> None:

@@ -7,8 +7,10 @@ is if that directory has any, or is in use.
 """
 
 import contextlib
+import hashlib
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from diamond.runtime.failures import SetupError, wrap_os_errors
@@ -16,7 +18,11 @@ from diamond.runtime.federation.network.certificates import (
     KEYS_FOLDER,
     name_coordinator,
 )
-from diamond.runtime.federation.network.invitation import Invitation
+from diamond.runtime.federation.network.invitation import (
+    Invitation,
+    format_invitation,
+    read_invitation,
+)
 from diamond.runtime.federation.network.site import copy_key, find_key
 from diamond.runtime.federation.site.audit import copy_consents
 from diamond.runtime.federation.state.record import read_site_file
@@ -60,6 +66,28 @@ def open_site_directory(
                 "stop it and repeat its command"
             ) from None
         yield run
+
+
+def follow_move(
+    invitation: str, run: RunDirectory, address: str | None, note: NoteFn
+) -> str:
+    """Returns an invitation with the coordinator's new address, if it has one.
+
+    A given `address` is stored, so that the site's former command finds it too. Only
+    the same coordinator can answer there, since the invitation still names its key.
+    """
+    invited = read_invitation(invitation)
+    digest = hashlib.sha256(format_invitation(invited).encode()).hexdigest()
+    site_file = read_site_file(run.path)
+    if address is not None:
+        site_file.redirect = [digest, address]
+        site_file.write(run.path)
+    match site_file.redirect:
+        case [str(stored), str(moved)] if stored == digest:
+            if address is None and moved != invited.address:
+                note(f"the coordinator is at {moved} now, as --coordinator has said")
+            return format_invitation(replace(invited, address=moved))
+    return invitation
 
 
 def _recall_run(run: RunDirectory) -> None:

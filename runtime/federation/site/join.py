@@ -32,7 +32,7 @@ from diamond.runtime.federation.network.invitation import read_invitation
 from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.site import failover, model_files
-from diamond.runtime.federation.site.directory import open_site_directory
+from diamond.runtime.federation.site.directory import follow_move, open_site_directory
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.replicas.replica import ReplicaSite
 from diamond.runtime.federation.site.stages.stage import StageSite
@@ -86,6 +86,7 @@ def join_run(
             )
         )
         stack.callback(progress.stop)
+        invitation = follow_move(invitation, run, options.coordinator, progress.note)
         site_file = read_site_file(run.path)
         write_presence(run.path, is_waiting=True)
         stack.callback(write_presence, run.path)
@@ -137,7 +138,8 @@ class _Site:
                     if not redials_left:
                         state.progress.note(
                             "the run has ended, and its coordinator cannot be reached; "
-                            "to train longer, join once it serves again"
+                            "to train longer, join once it serves again, and with "
+                            "--coordinator if it has another address"
                         )
                         return state.file.result
                     redials_left -= 1

@@ -70,6 +70,7 @@ class JoinOptions:
         force_exit: Ends the process from any thread, if the training thread hangs.
         upload_limit: The most bits that the site sends in a second, on all routes.
         answers: Whether a stage answers prompts, or None to go by its consent so far.
+        coordinator: An address that takes the place of the invitation's from now on.
     """
 
     root: Path
@@ -89,6 +90,7 @@ class JoinOptions:
     force_exit: Callable[[Failure], None] = lambda failure: None
     upload_limit: float = math.inf
     answers: bool | None = None
+    coordinator: str | None = None
 
 
 class SiteState:

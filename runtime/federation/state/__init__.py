@@ -7,7 +7,7 @@ site keeps a backup of the record (`record_backup.py`) beside its own checkpoint
 
 These files decide what a restart may change:
 
-    saved_work.py   whether saved steps may be given up
+    saved_work.py   whether saved steps may be given up, with `accepted_losses.py`
     changes.py      a site that comes late, or returns with other data
     growth.py       more sites, or other settings
     row_length.py   another `context` of a language model

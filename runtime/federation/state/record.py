@@ -110,6 +110,10 @@ class Record:
             since.
         revision: Rises with each start, checkpoint and evaluation; see `timeline.py`.
         starts: The latest starts, oldest first.
+        ordered_step: A step that the sites were told to save, until enough of them have
+            reported it for a start. Otherwise it is 0.
+        absentees: By step, the sites that took no part in saving its checkpoint, and so
+            cannot have lost it. Of a step without an entry, that is not known.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -135,6 +139,8 @@ class Record:
     history: str = ""
     revision: int = 0
     starts: list[TrainingStart] = field(default_factory=list)
+    ordered_step: int = 0
+    absentees: dict[str, list[int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         # A stored record of version 1 has no `scans`, so they are taken from
@@ -190,6 +196,7 @@ class Record:
         self.former = []
         self.sizes = []
         self.history = ""
+        self.ordered_step = 0
         self.num_restarts += 1
 
     def add_change(self, site: int, what: str) -> None:
@@ -227,6 +234,7 @@ class Record:
         history: str,
         best_step: int | None,
         archive_every: int | None = None,
+        absentees: Iterable[int] = (),
     ) -> None:
         """Records a checkpoint, and forgets those that the sites then delete.
 
@@ -244,6 +252,9 @@ class Record:
             self.archived.append(checkpoint)
         best = [x for x in saved[:-MAX_TO_KEEP] if x.step == best_step]
         self.saved = best + saved[-MAX_TO_KEEP:]
+        by_step = self.absentees | {str(step): sorted(absentees)}
+        kept = (str(x.step) for x in self.list_checkpoints())
+        self.absentees = {key: by_step[key] for key in kept if by_step.get(key)}
         self.revision += 1
 
     def go_back(self, checkpoint: CheckpointId | None) -> None:
@@ -252,6 +263,7 @@ class Record:
         earlier = [x for x in self.saved if x.step < step]
         self.saved = [*earlier, checkpoint] if checkpoint else earlier
         self.archived = [x for x in self.archived if x.step <= step]
+        self.ordered_step = 0
 
     def list_checkpoints(self) -> list[CheckpointId]:
         """Returns `saved` and `archived` together, oldest first."""
@@ -334,6 +346,8 @@ class SiteFile:
             checkpoints were trained.
         coordinator: Stands for the key of the coordinator that the site follows. Files
             before version 4 lack it.
+        redirect: After `join --coordinator`, a digest of the invitation, and the
+            address that takes the place of the one in it.
     """
 
     run: str = ""
@@ -343,6 +357,7 @@ class SiteFile:
     salt: str = field(default_factory=secrets.token_hex)
     num_restarts: int = 0
     coordinator: str = ""
+    redirect: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         check_type(int, self.bytes)

@@ -1,8 +1,8 @@
 """Decides whether a served run may give up steps that it has saved.
 
-The rule is that no machine gives up a saved step unless a person has accepted that
-loss. A site deletes its later checkpoints once it is told to train from an earlier
-one, so the rule is enforced before training starts. It has two parts.
+The rule is that no start gives up a saved step until a person has been shown that step,
+and has accepted the loss. A site deletes its later checkpoints once it has trained on
+from an earlier one, so the rule is enforced before training starts. It has two parts.
 
 The coordinator may be behind, as after it was restored from a backup. A site finds
 that out with `is_coordinator_behind`, and then follows no offer until
@@ -11,10 +11,14 @@ up.
 
 Or a site may be behind, as after it has joined in the wrong directory. The run then
 waits for as long as `SavedWork.find_unaccepted_loss` finds a step that an earlier start
-would cost. A person accepts the loss with a new invitation, or with `--change`.
+would cost.
+
+A person accepts a loss with an option of `serve` (`accepted_losses.py`), which a new
+cut and a rebuild need too. Or `diamondc invite` has shown the steps, and the site has
+joined with that invitation. No other invitation accepts anything.
 
 Three kinds of step go without asking: one that is rotated out by later ones, one that
-its only holder has found damaged, and one whose saving a failure may have cut short.
+its only holder has found damaged, and one that too few sites have reported as saved.
 """
 
 import hmac
@@ -32,6 +36,7 @@ from diamond.runtime.federation.messages.protocol import (
     Offer,
 )
 from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.record_backup import (
     RecordBackup,
@@ -41,6 +46,7 @@ from diamond.runtime.federation.state.record_backup import (
 from diamond.runtime.federation.state.timeline import (
     Timeline,
 )
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.system.notes import NoteFn, as_warning
 
 # This has the checkpoints at each site that is ready.
@@ -99,10 +105,11 @@ class BehindError(Exception):
 
 
 class Loss(NamedTuple):
-    """A saved `step` that the run would give up, since these `sites` do not have it."""
+    """A start would give up `steps`, since these `sites` do not have `step`."""
 
     step: int
     sites: list[int]
+    steps: StepRange
 
 
 class SavedWork:
@@ -111,11 +118,12 @@ class SavedWork:
     Args:
         record: The run's record.
         authority: Knows the coordinator's signature, and who was newly invited.
-        accepts_loss: Whether the user has passed `--change`. That counts only until the
-            next checkpoint, since the command may then run on for days.
+        accepted: What the command's options accept. That counts only until the next
+            checkpoint, since the command may then run on for days.
         note: Receives messages for the user.
         is_rebuilt: Whether the user has passed `--rebuild`. Only then does `--change`
-            cover steps that the record lacks, since nobody may have known of those.
+            cover steps that the record lacks, since sites tell of those before their
+            data shows whether `--change` is meant for something else.
     """
 
     def __init__(
@@ -123,16 +131,16 @@ class SavedWork:
         record: Record,
         authority: Authority,
         *,
-        accepts_loss: bool,
+        accepted: AcceptedLosses,
         note: NoteFn,
         is_rebuilt: bool = False,
     ) -> None:
         self._record = record
         self._authority = authority
-        self._accepts_loss = accepts_loss
+        self._accepted = accepted
         self._note = note
         self._is_rebuilt = is_rebuilt
-        self._new_at_start = authority.list_new()
+        self._new_at_start = set(authority.list_accepted_losses())
 
     def review(self, site: int, inventory: Inventory) -> None:
         """Returns if a site that is ahead may follow the record all the same.
@@ -164,15 +172,17 @@ class SavedWork:
         problem = (
             f"has saved step {max(unknown):,}, which this coordinator does not know"
         )
-        if not (self._accepts_loss and self._is_rebuilt):
+        steps = StepRange(min(unknown), max(unknown))
+        if not self._accepted.covers(steps, counts_change=self._is_rebuilt):
             raise ValueError(
                 f"{problem}: to go on from it, restore a newer backup, or serve with "
                 "--rebuild and another --out, to which any sites that have trained on "
-                "without this one bring empty directories; to do without it, this site "
-                "joins with a new invitation and a new --out"
+                "without this one bring empty directories; to do without it, run "
+                f"`serve {self._accepted.ask(steps)}`, or have this site join with a "
+                "new invitation and a new --out"
             )
         label = self._authority.label(site)
-        self._note(as_warning(f"site {label} {problem}; --change gives it up"))
+        self._note(as_warning(f"site {label} {problem}; it is given up"))
 
     def _has_signed(self, backup: dict[str, Any]) -> bool:
         """Returns whether a backup is genuine, since no site may dictate the record."""
@@ -187,8 +197,7 @@ class SavedWork:
         parts: Sequence[Collection[int]],
         *,
         num_needed: int = 1,
-        needs_change: bool = False,
-        unfinished: CheckpointId | None = None,
+        counts_invitations: bool = True,
     ) -> Loss | None:
         """Returns the newest loss that forbids a start from `step`, if there is one.
 
@@ -197,49 +206,60 @@ class SavedWork:
             held: What the sites have. Any other site may still have every step.
             parts: For each part of a checkpoint, the sites that could have it.
             num_needed: So many sites must have a part for it to be of use.
-            needs_change: Whether an invitation is too little to accept the loss. Under
-                masks, a site that is replaced costs the whole run.
-            unfinished: A checkpoint whose saving may have been cut short.
+            counts_invitations: Whether an invitation can accept the loss. Under masks,
+                a site that is replaced costs the whole run.
         """
-        recorded = self._record.list_checkpoints()
-        later = [x for x in recorded if x.step > step and x != unfinished]
-        if self._accepts_loss or not later:
+        record = self._record
+        later = [
+            checkpoint
+            for checkpoint in record.list_checkpoints()
+            if checkpoint.step > step and checkpoint.step != record.ordered_step
+        ]
+        if not later:
             return None
-        new_sites = set() if needs_change else self._authority.list_new()
+        # The sites may also have completed a save of which the record has not heard.
+        unrecorded = (x.step for x in record.list_unrecorded(index_holders(held)))
+        last = max(record.saved_step, record.ordered_step, *unrecorded)
+        steps = StepRange(step + 1, last)
+        if self._accepted.covers(steps):
+            return None
+        invited = self._authority.list_accepted_losses() if counts_invitations else {}
 
-        def find_open_loss(loss: Loss, num_missing: int) -> Loss | None:
-            """Returns the loss with the sites to ask, or None if the part is gone.
-
-            The part would be of use if `num_missing` more sites brought it.
-            """
-            is_explained = all(site in held for site in loss.sites) and any(
-                site in new_sites or CheckpointId(loss.step, DAMAGED) in held[site]
-                for site in loss.sites
-            )
-            if not is_explained:
-                return loss
+        def may_bring(site: int, checkpoint: CheckpointId) -> bool:
+            """Returns whether a site without a checkpoint may have it elsewhere."""
+            if site in record.absentees.get(str(checkpoint.step), ()):
+                return False
+            if site not in held:
+                return True
             # One site's invitation or damage says nothing of another site's directory.
-            # A site that has saved before and now has nothing may have joined in the
-            # wrong place. One with only older steps is taken to have been away, since
-            # the record does not say which sites have saved a step.
-            empty = [x for x in loss.sites if not held[x] and x not in new_sites]
-            return Loss(loss.step, empty) if len(empty) >= num_missing else None
+            is_accepted = site in invited and invited[site].covers(steps)
+            is_damaged = CheckpointId(checkpoint.step, DAMAGED) in held[site]
+            return not (is_accepted or is_damaged)
 
         for checkpoint in reversed(later):
-            losses = []
+            awaited: list[list[int]] = []
             for sites in parts:
                 lacking = sorted(x for x in sites if checkpoint not in held.get(x, ()))
-                num_missing = num_needed - (len(sites) - len(lacking))
-                if num_missing > 0:
-                    loss = Loss(checkpoint.step, lacking)
-                    losses.append(find_open_loss(loss, num_missing))
+                if (num_missing := num_needed - (len(sites) - len(lacking))) > 0:
+                    asked = [x for x in lacking if may_bring(x, checkpoint)]
+                    awaited.append(asked if len(asked) >= num_missing else [])
             # Once one part is gone for good, the others are of no use.
-            if losses and None not in losses:
+            if awaited and all(awaited):
                 # A site that is here can be told what to do.
-                return max(
-                    filter(None, losses), key=lambda x: held.keys() >= set(x.sites)
-                )
+                asked = max(awaited, key=lambda xs: held.keys() >= set(xs))
+                return Loss(checkpoint.step, asked, steps)
         return None
+
+    def advise(self, loss: Loss, *, counts_invitations: bool = True) -> str:
+        """Returns the ways out for a site that lacks the step of `loss`."""
+        first, last = loss.steps
+        remedy = f"`serve {self._accepted.ask(loss.steps)}`"
+        if counts_invitations:
+            remedy += ", or a new invitation for the site from `diamondc invite`,"
+        return (
+            f"join with the run directory that has it; if that is lost, {remedy} sends "
+            f"all back from step {last:,} to step {first - 1:,}"
+        )
 
     def note_ready(self, site: int, saved: Sequence[CheckpointId]) -> None:
         """Notes that a newly invited site has lost no disk, if it has the last step."""
@@ -249,19 +269,12 @@ class SavedWork:
     def note_holders(self, sites: Collection[int]) -> None:
         """Notes that `sites` have a step of this run, and so accept no later loss."""
         self._authority.mark_saved(sites)
+        self._record.absentees = {
+            step: [site for site in absentees if site not in sites]
+            for step, absentees in self._record.absentees.items()
+        }
 
     def note_checkpoint(self, sites: Collection[int]) -> None:
         """Notes that `sites` have saved a step, whose loss nobody has accepted."""
-        self._accepts_loss = False
+        self._accepted.expire()
         self._authority.mark_saved(sites)
-
-
-def advise_on_loss(step: int, *, needs_change: bool = False) -> str:
-    """Returns the ways out for a site without which all would go back to `step`."""
-    remedy = "`serve --change`"
-    if not needs_change:
-        remedy = f"a new invitation for the site, or {remedy},"
-    return (
-        f"join with the run directory that has it; if that is lost, {remedy} sends all "
-        f"back to step {step:,}"
-    )

@@ -109,6 +109,19 @@ def test_only_a_stage_may_prepare_for_any_time(spec, dropped, gateway):
     assert (gateway.time == STOPPED_AT) == (not dropped)
 
 
+def test_a_site_that_stays_away_from_the_last_copy_holds_nobody_back(gateway):
+    gateway.connect(0, saved=[])
+    answer_result(gateway, protocol.HasModel(2))
+    ending = open_handover(gateway)
+
+    def await_site_1():
+        while True:
+            ending.receive({1})
+
+    ending.run(collect=list, read=list, copy_last_step=await_site_1)
+    assert (gateway.time, gateway.record.served) == (650, [0])
+
+
 def test_sites_are_told_at_once_that_nobody_has_the_model(gateway):
     replies = {protocol.Finish: [protocol.SendModel()], protocol.Decline: ["has left"]}
     gateway.answer = lambda _, message: replies[type(message)]
@@ -130,10 +143,11 @@ class Stages:
         self.store.stages = [mock.Mock(model={x: ("float64", (1,))}) for x in "ab"]
         self.store.explain_lack_of_room.return_value = None
         self.store.has_model.return_value = False
-        self.store.verify.return_value = False
+        self.store.adopt_as_model.return_value = False
         self.store.writer.save = self._save
         monkeypatch.setattr(final_model, "CopyStore", lambda _: self.store)
         monkeypatch.setattr(final_model, "shares_adapters", lambda _: False)
+        monkeypatch.setattr(final_model, "copy_last_step", lambda *_: None)
         gateway.answer = self._answer
 
     def _save(self, step, layouts, arrays, meta):
@@ -200,7 +214,7 @@ def test_the_model_comes_from_whole_teams(
 @pytest.mark.parametrize("has_model", [False, True])
 def test_an_earlier_model_or_a_copy_stands_in(has_model, stages, gateway):
     stages.store.has_model.return_value = has_model
-    stages.store.verify.return_value = True
+    stages.store.adopt_as_model.return_value = True
     stages.collect("ok empty ok empty")
     assert gateway.record.has_model
     assert gateway.has_noted("only 1 of 2") != has_model

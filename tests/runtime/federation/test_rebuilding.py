@@ -23,6 +23,7 @@ from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.state import record_backup
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import (
     FormerSettings,
     Record,
@@ -32,6 +33,7 @@ from diamond.runtime.federation.state.record import (
 from diamond.runtime.hub.pretrained.pins import read_pin, write_pin
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -72,8 +74,9 @@ def remain(saved, recorded, history, **fields):
     return Inventory("run", 0, saved, news | {"time": float(ord(history))} | fields)
 
 
-def rebuild(run, *answers, min_sites=None, may_lose=False):
-    heard = Answers(4, min_sites, lambda *sites: str(sites), may_lose)
+def rebuild(run, *answers, min_sites=None, given_up=()):
+    accepted = AcceptedLosses(run.path, given_up)
+    heard = Answers(4, min_sites, lambda *sites: str(sites), accepted)
     for site, inventory in enumerate(answers):
         heard.add(site, inventory)
     heard.write_record(run)
@@ -120,13 +123,14 @@ def test_neither_an_empty_nor_a_stale_site_decides_the_start(run):
         ([fresh, fresh, fresh, replace(fresh, restarts=1)], "different runs"),
     ]:
         with pytest.raises(IncompleteError, match=problem):
-            rebuild(run, *answers, min_sites=2)
+            rebuild(run, *answers)
     assert not read_record(run.path).scheme
     assert rebuild(run, stale, stale, fresh, fresh).saved == [OLD, NEW]
     assert rebuild(run, EMPTY, just_saved, just_saved, EMPTY).saved == [OLD, NEW]
     assert rebuild(run, stale, stale, just_saved, stale).saved == [OLD]
-    assert rebuild(run, fresh, fresh, min_sites=2, may_lose=True).saved == [OLD, NEW]
-    assert rebuild(run, stale, stale, fresh, EMPTY, may_lose=True).saved == [OLD]
+    assert rebuild(run, fresh, fresh, min_sites=2).saved == [OLD, NEW]
+    lost = [StepRange(OLD.step + 1, NEW.step)]
+    assert rebuild(run, stale, stale, fresh, EMPTY, given_up=lost).saved == [OLD]
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,15 @@ from diamond.runtime.federation.coordinator.rebuild import (
 from diamond.runtime.federation.copies.fetched import FetchedCopy
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED, Inventory
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import FormerSettings, Record, read_record
 from diamond.runtime.federation.state.record_backup import parse_backup
 from diamond.runtime.federation.state.saved_work import Loss
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.training.metrics import MetricsLog
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.test_saved_work import (
+    ANY_LOSS,
     BACKUP,
     LATEST,
     STAGES,
@@ -131,38 +134,48 @@ def test_only_a_sites_own_and_later_backup_replaces_the_record(coordinator):
     ("start", "held", "parts", "options", "loss"),
     [
         (35, ["", ""], STAGES, {}, None),
-        (30, ["35a", "35b"], STAGES, {}, Loss(35, [1])),
-        (30, [None, ""], STAGES, {}, Loss(35, [1])),  # This site can be told.
+        (30, ["35a", "35b"], STAGES, {}, (35, [1])),
+        (30, [None, ""], STAGES, {}, (35, [1])),  # This site can be told.
         (30, ["35a", ""], [[0, 1]], {}, None),
-        (30, ["35a", ""], [[0, 1]], {"num_needed": 2}, Loss(35, [1])),
-        (0, ["35a"], [[0]], {"num_needed": 2}, Loss(35, [])),  # The other is revoked.
-        (20, ["", ""], [[0, 1]], {"unfinished": LATEST.saved[-1]}, Loss(30, [0, 1])),
+        (30, ["35a", ""], [[0, 1]], {"num_needed": 2}, (35, [1])),
+        (20, ["", ""], [[0, 1]], {"ordered_step": 35}, (30, [0, 1])),
+        (30, ["", ""], [[0, 1]], {"absentees": {"35": [0]}}, (35, [1])),
     ],
 )
 def test_the_newest_unaccepted_loss_is_named(
     start, held, parts, options, loss, coordinator
 ):
     held = {site: parse_ids(x) for site, x in enumerate(held) if x is not None}
-    saved_work = coordinator.open(LATEST)
-    assert saved_work.find_unaccepted_loss(start, held, parts, **options) == loss
+    fields = dict(options)
+    num_needed = fields.pop("num_needed", 1)
+    saved_work = coordinator.open(replace(LATEST, **fields))
+    found = saved_work.find_unaccepted_loss(start, held, parts, num_needed=num_needed)
+    assert found == (loss and Loss(*loss, StepRange(start + 1, 35)))
 
 
 # Site 0 holds another stage, or is a replica that was away when the step was saved.
 @pytest.mark.parametrize(("parts", "other"), [(STAGES, ""), ([[0, 1]], "30a")])
 def test_one_replaced_site_accepts_the_loss_of_a_whole_step(parts, other, coordinator):
     coordinator.invite_anew(1)
-    saved_work = coordinator.open(LATEST)
+    saved_work = coordinator.open(replace(LATEST, absentees={"35": [0]}))
     saved_work.note_ready(1, LATEST.saved[:1])  # An older step shows no intact disk.
     saved_work.note_checkpoint([0])
     held = {0: parse_ids(other), 1: []}
     assert saved_work.find_unaccepted_loss(30, held, parts) is None
 
 
+def test_a_replica_that_has_saved_a_step_is_awaited_with_older_ones(coordinator):
+    coordinator.invite_anew(1)
+    held = {0: parse_ids("30a"), 1: []}
+    loss = coordinator.open(LATEST).find_unaccepted_loss(30, held, [[0, 1]])
+    assert loss == Loss(35, [0], StepRange(31, 35))
+
+
 @pytest.mark.parametrize(
     ("second", "num_needed", "loss"),
     [
-        ([], 1, Loss(35, [0])),
-        ([CheckpointId(35, DAMAGED)], 1, Loss(35, [0])),
+        ([], 1, Loss(35, [0], StepRange(31, 35))),
+        ([CheckpointId(35, DAMAGED)], 1, Loss(35, [0], StepRange(31, 35))),
         ([], 2, None),  # The right directory alone would be too little.
     ],
 )
@@ -231,7 +244,7 @@ def test_a_rebuild_goes_on_from_the_newest_whole_step(held, copies, saved, coord
     fetched = FetchedCopy(
         copies=parse_ids(copies), meta={}, backup=parse_backup(inventory.memo)
     )
-    answers = Answers(2, None, str, may_lose=True, fetched=fetched)
+    answers = Answers(2, None, str, ANY_LOSS, fetched=fetched)
     for site, own in enumerate(held):
         answers.add(site, replace(inventory, saved=parse_ids(own)))
     step = answers.write_record(coordinator.run)
@@ -247,7 +260,8 @@ def test_a_rebuild_takes_no_backup_of_another_run(coordinator):
     def rebuild(second, *, copied=own, max_sites=2):
         backup = parse_backup(copied.memo)
         fetched = FetchedCopy(copies=LATEST.saved, meta={}, backup=backup)
-        answers = Answers(max_sites, None, str, may_lose=False, fetched=fetched)
+        accepted = AcceptedLosses(coordinator.run.path)
+        answers = Answers(max_sites, None, str, accepted, fetched=fetched)
         answers.add(0, own)
         answers.add(1, coordinator.tell(train(LATEST, "b", 99)))  # It is replaced next.
         answers.add(1, second)

@@ -24,6 +24,7 @@ from diamond.runtime.federation.messages.protocol import SiteDone, SiteReady
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.processes.frozen_check import MAX_DAMAGES
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import MAX_ROLLBACKS
@@ -37,8 +38,12 @@ STEPS = 9
 class Replicas:
     """Sites that bring the `held` checkpoints to a record of the steps 2, 4 and 6."""
 
-    def __init__(self, folder, held, *, best=2, witnesses=1, is_masked=False):
-        self.record = Record(saved=parse_ids("2a 4a 6a"), history="a")
+    def __init__(
+        self, folder, held, *, best=2, witnesses=1, is_masked=False, unfinished=0
+    ):
+        self.record = Record(
+            saved=parse_ids("2a 4a 6a"), history="a", ordered_step=unfinished
+        )
         self.gateway = ScriptedGateway(self.record, folder, num_sites=3)
         spec = mock.Mock(num_sites=3, num_stages=1, num_steps=STEPS)
         spec.__class__ = ReplicaSpec
@@ -112,14 +117,22 @@ def replicas(open_replicas):
     ("held", "options", "start", "recorded"),
     [
         (["4a 6b", "6a", ""], {}, (6, [1]), 6),
-        (["4a", "4a 6b", AWAY], {}, (4, [0, 1]), 4),
+        (["4a", "4a 6b", AWAY], {}, (4, []), 6),
         (["4a", "4a", AWAY], {"best": 6}, (4, []), 6),
-        (["2a", "2a", AWAY], {}, (2, []), 6),  # Only the last save may be unfinished.
+        (["2a", "2a", AWAY], {}, (2, []), 6),
         (["", "", ""], {}, (6, []), 6),
-        (["4a 6a", "4a", ""], {"witnesses": 2, "best": 6}, (4, [0, 1]), 4),
-        (["2a 4a", "2a", ""], {"witnesses": 2}, (2, []), 6),
-        (["4a 6a", "4a 6a", "4a"], {"is_masked": True}, (4, [0, 1, 2]), 4),
-        (["2a 4a", "2a 4a", "2a"], {"is_masked": True}, (2, []), 6),
+        (["4a", "", ""], {}, (4, []), 6),  # An older replica, and two new ones.
+        (["4a 6a", "4a", ""], {"witnesses": 2}, (4, []), 6),
+        (["4a 6a", "4a", ""], {"witnesses": 2, "unfinished": 6}, (4, [0, 1]), 4),
+        (["2a 4a", "2a", ""], {"witnesses": 2, "unfinished": 6}, (2, []), 6),
+        (["4a 6a", "4a 6a", "4a"], {"is_masked": True}, (4, []), 6),
+        (
+            ["6a 4a", "4a", "4a"],
+            {"is_masked": True, "unfinished": 6},
+            (4, [0, 1, 2]),
+            4,
+        ),
+        (["2a 4a", "2a 4a", "2a"], {"is_masked": True, "unfinished": 6}, (2, []), 6),
     ],
 )
 def test_a_start_gives_up_only_an_unfinished_save(
@@ -131,10 +144,24 @@ def test_a_start_gives_up_only_an_unfinished_save(
     assert replicas.gateway.has_noted("too few sites have step 6") == (recorded < 6)
 
 
+@pytest.mark.parametrize(("witnesses", "num_reports"), [(1, 1), (2, 2)])
+def test_a_save_is_unfinished_until_enough_sites_report_it(
+    witnesses, num_reports, open_replicas
+):
+    replicas = open_replicas(["6a"] * 3, witnesses=witnesses)
+    replicas.start()
+    replicas.instruct(7, saves=True)
+    for site in range(num_reports):
+        assert replicas.record.ordered_step == 7
+        replicas.say(site, Saved(7))
+    assert replicas.record.ordered_step == 0
+
+
 @pytest.mark.parametrize(("is_masked", "holders"), [(False, [0, 1, 2]), (True, [])])
 def test_an_invitation_accepts_no_loss_under_masks(is_masked, holders, open_replicas):
     replicas = open_replicas(["2a"] * 3, is_masked=is_masked)
-    replicas.gateway.authority.list_new = lambda: {2}
+    invited = dict.fromkeys(range(3), StepRange(1, 6))
+    replicas.gateway.authority.list_accepted_losses = lambda: invited
     assert replicas.start() == (2, holders)
 
 
@@ -202,9 +229,10 @@ def test_only_the_first_report_of_the_present_history_is_recorded(replicas):
     assert not replicas.say(1, Saved(7))
     replicas.gateway.authority.mark_saved.assert_called_once_with([0, 1])
     replicas.instruct(8, saves=True)
+    replicas.connections[0].saved = replicas.record.saved
     replicas.start()
     assert not replicas.say(0, Saved(8))
-    assert replicas.record.saved_step == 6
+    assert replicas.record.saved_step == 7
 
 
 def test_nobody_catches_up_with_steps_that_are_being_undone(open_replicas):

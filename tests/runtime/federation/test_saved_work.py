@@ -3,6 +3,7 @@
 import copy
 import json
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from diamond.runtime.federation.messages.protocol import DAMAGED, Inventory, Off
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import (
     DamagedFileError,
     FormerSettings,
@@ -28,11 +30,14 @@ from diamond.runtime.federation.state.saved_work import (
 from diamond.runtime.federation.state.timeline import MAX_STARTS
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import RECORD_FILE
+from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.schedule import TrainingSchedule
 
 STAGES = [[0], [1]]
+ANY_LOSS = mock.Mock(covers=lambda steps: True)
+LOST = StepRange(6, 35)
 
 
 def train(record, history, *steps):
@@ -56,9 +61,10 @@ class Coordinator:
             folder, name="a", num_sites=2, address="a.example:7"
         )
 
-    def open(self, record, accepts_loss=False, **options):
+    def open(self, record, *given_up, may_change=False, **options):
+        accepted = AcceptedLosses(self.run.path, given_up, may_change=may_change)
         return SavedWork(
-            record, self.authority, accepts_loss=accepts_loss, note=print, **options
+            record, self.authority, accepted=accepted, note=print, **options
         )
 
     def tell(self, record, evaluations=None, **changed):
@@ -69,11 +75,14 @@ class Coordinator:
         backup = json.loads(json.dumps(source.tell(0, record.history, {})))
         return Inventory("run", 0, record.saved, backup | changed)
 
-    def invite_anew(self, site):
+    def invite_anew(self, site, gives_up=LOST, address=None):
+        invitation = self.authority.invite(site, address, gives_up=gives_up)
+        self.enroll(read_invitation(invitation))
+
+    def enroll(self, invited):
         key = certificates.generate_key()
         request = certificates.sign("new", key.public_key(), "any", key)
-        secret = read_invitation(self.authority.invite(site)).secret
-        self.authority.enroll(secret, request)
+        self.authority.enroll(invited.secret, request)
 
 
 @pytest.fixture
@@ -111,7 +120,7 @@ def test_a_coordinator_catches_up_and_forgets_undone_evaluations(coordinator):
     inventory = coordinator.tell(LATEST, evaluations)
     assert is_behind(BACKUP, inventory)
     with pytest.raises(BehindError) as caught:
-        coordinator.open(BACKUP, accepts_loss=True).review(0, inventory)
+        coordinator.open(BACKUP, LOST).review(0, inventory)
     assert catch_up(caught.value.backup, run, print)
     assert read_record(run.path) == replace(LATEST, marks={"1": "own"})
     with MetricsLog(run.metrics, 35) as log:
@@ -133,14 +142,16 @@ def test_a_coordinator_catches_up_and_forgets_undone_evaluations(coordinator):
 def test_a_site_keeps_steps_that_cannot_be_taken(coordinator, record, changed):
     inventory = coordinator.tell(LATEST, **changed)
     assert is_behind(record, inventory)
-    with pytest.raises(ValueError, match=r"step 35, .*--rebuild.*new invitation"):
-        # This `--change` may only be meant for another learning rate.
-        coordinator.open(record, accepts_loss=True).review(0, inventory)
-    coordinator.open(record, accepts_loss=True, is_rebuilt=True).review(0, inventory)
+    # Even after the loss was shown, `--change` may be meant for another learning rate.
+    for may_change in (False, True):
+        with pytest.raises(ValueError, match=r"--rebuild.*-up \d+-35.*new invitation"):
+            coordinator.open(record, may_change=may_change).review(0, inventory)
+    coordinator.open(record, may_change=True, is_rebuilt=True).review(0, inventory)
+    coordinator.open(record, LOST).review(0, inventory)
 
 
 def test_a_rebuild_goes_by_revisions_and_not_by_the_clock(coordinator):
-    answers = Answers(2, None, str, may_lose=False)
+    answers = Answers(2, None, str, AcceptedLosses(coordinator.run.path))
     later = train(LATEST, "b", 40)
     stale = coordinator.tell(LATEST, time=9e9)
     answers.add(0, replace(stale, saved=later.saved))
@@ -150,7 +161,7 @@ def test_a_rebuild_goes_by_revisions_and_not_by_the_clock(coordinator):
 
 def test_a_rebuild_knows_the_archived_steps(coordinator):
     def rebuild(*held):
-        answers = Answers(2, None, str, may_lose=True, archive_every=20)
+        answers = Answers(2, None, str, ANY_LOSS, archive_every=20)
         for site, steps in enumerate(held):
             saved = [CheckpointId(step, "a") for step in steps]
             answers.add(site, replace(coordinator.tell(LATEST), saved=saved))
@@ -174,23 +185,67 @@ def test_an_invitation_accepts_one_loss_of_its_own_site(coordinator):
     saved_work = coordinator.open(LATEST)
     held = {0: LATEST.archived + LATEST.saved, 1: []}
     coordinator.invite_anew(0)
-    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1])
+    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1], LOST)
     coordinator.invite_anew(1)
     assert saved_work.find_unaccepted_loss(5, held, STAGES) is None
-    assert saved_work.find_unaccepted_loss(5, held, STAGES, needs_change=True)
+    assert saved_work.find_unaccepted_loss(5, held, STAGES, counts_invitations=False)
     # A replica that is away may still have the step.
-    assert saved_work.find_unaccepted_loss(5, {1: []}, [[0, 1]]) == Loss(35, [0, 1])
+    assert saved_work.find_unaccepted_loss(5, {1: []}, [[0, 1]]) == Loss(35, [0], LOST)
     saved_work.note_ready(1, LATEST.saved)
-    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1])
+    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1], LOST)
 
 
-def test_change_accepts_no_loss_of_later_steps(coordinator):
-    saved_work = coordinator.open(LATEST, accepts_loss=True)
+@pytest.mark.parametrize(
+    "invite",
+    [
+        lambda coordinator: coordinator.invite_anew(1, gives_up=None),
+        lambda coordinator: coordinator.invite_anew(1, StepRange(6, 30)),
+        lambda coordinator: coordinator.invite_anew(1, StepRange(11, 35)),
+        lambda coordinator: coordinator.invite_anew(1, address="b.example:7"),
+        lambda coordinator: (
+            coordinator.authority.revoke(1),
+            coordinator.enroll(coordinator.authority.offer(1, expires=2**40)),
+        ),
+    ],
+    ids=["nothing shown", "saved since", "copy lost since", "moved", "made by serve"],
+)
+def test_an_invitation_accepts_only_what_was_shown(coordinator, invite):
+    coordinator.invite_anew(1)
+    invite(coordinator)
+    held = {0: LATEST.archived + LATEST.saved, 1: []}
+    assert coordinator.open(LATEST).find_unaccepted_loss(5, held, STAGES)
+
+
+def test_change_accepts_only_a_shown_loss_and_nothing_beside_it(coordinator):
+    held = {0: LATEST.archived + LATEST.saved, 1: []}
+
+    def serve(record, may_change):
+        saved_work = coordinator.open(record, may_change=may_change)
+        loss = saved_work.find_unaccepted_loss(5, held, STAGES)
+        return loss and saved_work.advise(loss)
+
+    for may_change in (True, True, False):
+        assert "`serve --give-up 6-35`" in serve(LATEST, may_change)
+    assert serve(LATEST, may_change=True) is None
+    assert "6-36" in serve(train(LATEST, "a", 36), may_change=True)
+    accepted = AcceptedLosses(coordinator.run.path, may_change=True)
+    accepted.note_other_change()
+    assert not accepted.covers(LOST)
+
+
+def test_a_step_that_was_only_ordered_is_shown_too(coordinator):
+    held = {0: LATEST.archived + LATEST.saved, 1: []}
+    saved_work = coordinator.open(replace(LATEST, ordered_step=40), LOST)
+    assert saved_work.find_unaccepted_loss(5, held, STAGES).steps == StepRange(6, 40)
+
+
+def test_a_command_accepts_no_loss_of_later_steps(coordinator):
+    saved_work = coordinator.open(LATEST, LOST)
     held = {0: LATEST.saved, 1: []}
     coordinator.invite_anew(1)
     assert saved_work.find_unaccepted_loss(5, {0: [], 1: LATEST.saved}, STAGES) is None
     saved_work.note_checkpoint([0, 1])
-    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1])
+    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(35, [1], LOST)
 
 
 def test_damage_excuses_only_the_damaged_steps(coordinator):
@@ -198,7 +253,7 @@ def test_damage_excuses_only_the_damaged_steps(coordinator):
     held = {0: LATEST.archived + LATEST.saved, 1: damaged}
     saved_work = coordinator.open(LATEST)
     assert saved_work.find_unaccepted_loss(20, held, STAGES) is None
-    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(20, [1])
+    assert saved_work.find_unaccepted_loss(5, held, STAGES) == Loss(20, [1], LOST)
 
 
 def test_only_the_last_start_can_have_unrecorded_steps():

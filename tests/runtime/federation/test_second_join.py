@@ -10,8 +10,10 @@ from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.errors import RefusedError, UnreachableError
+from diamond.runtime.federation.network.invitation import read_invitation
 from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.federation.site import join
+from diamond.runtime.federation.site.directory import follow_move
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
 from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
@@ -40,6 +42,18 @@ def enter(served, out):
     with pytest.raises(KilledError):
         start(served, out, watcher)
     return "\n".join(watcher.notes)
+
+
+def test_a_directory_remembers_the_coordinators_new_address(served):
+    def follow(invitation, address=None):
+        with open_run(served.folder / "site", "study") as run:
+            return read_invitation(follow_move(invitation, run, address, print)).address
+
+    invited = read_invitation(served.invitation).address
+    assert follow(served.invitation) == invited
+    assert follow(served.invitation, "b.example:7") == "b.example:7"
+    assert follow(served.invitation) == "b.example:7"
+    assert follow(served.authority.invite(1)) == invited
 
 
 def train(served, out, site=1, coordinator=None):

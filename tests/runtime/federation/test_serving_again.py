@@ -14,6 +14,7 @@ from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.saved_work import BehindError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.sites import LIST_FILE
+from diamond.runtime.storage.steps_at_risk import StepRange
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.test_rebuilding import RECORD, open_source
 
@@ -27,6 +28,7 @@ def options(tmp_path):
         run=RunDirectory(tmp_path),
         listen="127.0.0.1:0",
         may_change=True,
+        given_up=[StepRange(3, 4)],
     )
 
 
@@ -48,7 +50,8 @@ def test_change_covers_only_what_its_user_knew(
     monkeypatch.setattr(serve, "catch_up", lambda *_: is_same_scheme)
     serve.serve_sites(mock.Mock(), options, mock.Mock())
     first, second = serve_once.call_args_list
-    assert first.kwargs["accepts_loss"] and not second.kwargs["accepts_loss"]
+    assert first.kwargs["may_change_data"] and not second.kwargs["may_change_data"]
+    assert not second.args[3].covers(StepRange(3, 4))
     expected = replace(options, listen="127.0.0.1:7", may_change=is_same_scheme)
     assert second.args[1] == expected
 
@@ -66,7 +69,9 @@ def test_another_scheme_voids_the_result_and_any_unsaved_start(
     monkeypatch.setattr(serve, "_plan", mock.Mock())
     monkeypatch.setattr(serve, "record_batch", mock.Mock())
     serving = mock.Mock(recorded_hosts=None)
-    record, _ = serve._open_record(serving, text, options.run, options, mock.Mock())
+    record, _ = serve._open_record(
+        serving, text, options.run, options, mock.Mock(), mock.Mock()
+    )
     expected = begun
     if text == "other":
         kept = begun if saved else replace(bare, format=serve.FORMAT_VERSION)
@@ -102,7 +107,7 @@ def test_a_rebuild_overwrites_no_run(
             listen=options.listen,
             timeout=1,
             min_sites=None,
-            may_change=False,
+            accepted=mock.Mock(),
             note=print,
         )
     assert create.called == rebuilds
@@ -134,7 +139,9 @@ def test_no_run_begins_over_checkpoints_without_a_record(
     monkeypatch.setattr(RunDirectory, "list_saved_steps", lambda _: [2])
     monkeypatch.setattr(serve, "has_copy", lambda _: has_copy)
     with pytest.raises(SetupError, match=advice):
-        serve._open_record(mock.Mock(), "text", options.run, options, mock.Mock())
+        serve._open_record(
+            mock.Mock(), "text", options.run, options, mock.Mock(), mock.Mock()
+        )
 
 
 @pytest.mark.parametrize("saved", ["", "2a"])

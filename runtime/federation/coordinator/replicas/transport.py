@@ -36,7 +36,7 @@ from diamond.runtime.federation.replicas.relay import Relay
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.robust import describe_few_holders
 from diamond.runtime.federation.state.record_backup import BackupSource
-from diamond.runtime.federation.state.saved_work import Loss, advise_on_loss
+from diamond.runtime.federation.state.saved_work import Loss
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.controller import RunController
 
@@ -90,6 +90,7 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
         self._evaluations = OpenEvaluations(spec, settings.min_sites)
         # This has the first site that was evaluated at each step, and its sketch.
         self._first_sketches: dict[int, tuple[int, list[float]]] = {}
+        self._savers = set[int]()  # These sites have reported the latest checkpoint.
 
     @staticmethod
     def trace_exchanges(spec: ReplicaSpec, min_sites: int) -> None:
@@ -127,13 +128,30 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
         history = site.history
         # The site has started from this checkpoint, so the record has it.
         if given.restores:
+            self._gateway.saved_work.note_holders([site.connection.site])
             return True
         is_new = all(
             x.step < given.step or x.history != history for x in self._record.saved
         )
         if is_new := is_new and history == self._history:
-            self._record_checkpoint(given.step, history, given.best_step)
+            self._savers = {site.connection.site}
+            self._record_checkpoint(
+                given.step, history, given.best_step, is_whole=self._num_needed == 1
+            )
+        elif self._record.saved[-1:] == [CheckpointId(given.step, history)]:
+            self._savers.add(site.connection.site)
+            is_whole = len(self._savers) >= self._num_needed
+            if is_whole and self._record.ordered_step == given.step:
+                self._record.ordered_step = 0
+                self._save_record()
         return is_new
+
+    @property
+    def _num_needed(self) -> int:
+        """The number of sites that must have a checkpoint for a start from it."""
+        if self._shares_states:
+            return self._config.num_witnesses
+        return self._spec.num_sites
 
     def _warn_if_unevaluated(self, step: int) -> None:
         """Stays silent while a site still evaluates the step."""
@@ -143,7 +161,9 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
     def find_holders(self, ready: list[int], step: int) -> list[int]:
         """Returns the members that can restore `step`, and begins a new history."""
         if loss := self._find_unaccepted_loss(step):
-            advice = advise_on_loss(step, needs_change=not self._shares_states)
+            advice = self._gateway.saved_work.advise(
+                loss, counts_invitations=self._shares_states
+            )
             self._note(
                 f"waiting for site {self._label(*loss.sites)} to bring the checkpoint "
                 f"of step {loss.step:,}: {advice}"
@@ -190,25 +210,12 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
 
     def _find_unaccepted_loss(self, step: int) -> Loss | None:
         """Returns a loss that forbids a start from `step`, if there is one."""
-        record = self._record
-        if step >= record.saved_step:
-            return None
-        # A checkpoint is recorded once any one site has it, and that site may have
-        # failed just then. The others need not wait for it, unless it has the only
-        # instance of a step that is to be kept.
-        last = record.saved[-1]
-        is_kept = last in record.archived or last.step == self._controller.best_step
-        must_wait = is_kept and last not in self._list_held(1)
-        sites = self._gateway.hub.list_sites()
         return self._gateway.saved_work.find_unaccepted_loss(
             step,
             list_holdings(site.connection for site in self._members.values()),
-            [sites],
-            num_needed=self._config.num_witnesses
-            if self._shares_states
-            else len(sites),
-            needs_change=not self._shares_states,
-            unfinished=None if must_wait else last,
+            [range(self._spec.num_sites)],
+            num_needed=self._num_needed,
+            counts_invitations=self._shares_states,
         )
 
     def can_catch_up(self, member: int) -> bool:

@@ -16,6 +16,7 @@ from diamond.runtime.actors.rounds.witnesses import take_means
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.stages.last_copy import copy_last_step
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.adapters import pack_adapters
@@ -33,14 +34,18 @@ from diamond.runtime.system.notes import as_warning
 
 
 def hand_over_stages(spec: PipelineSpec, handover: Handover, run: RunDirectory) -> None:
-    """Saves the model in `run`, and gives any adapters to all sites."""
+    """Saves the model and the last step in `run`, and hands out any adapters."""
 
     def collect() -> None:
         with wrap_os_errors(f"the model cannot be stored in {run.path}", RunError):
             _Collection(spec, handover).run()
 
     read = cache(partial(pack_adapters, spec, handover.step, handover.gateway.spool))
-    handover.run(collect, read if shares_adapters(spec) else None)
+    handover.run(
+        collect,
+        read if shares_adapters(spec) else None,
+        copy_last_step=partial(copy_last_step, spec, handover),
+    )
 
 
 class _Collection:
@@ -78,7 +83,7 @@ class _Collection:
                     num_teams = len(sites) // self._spec.num_stages
             elif copy_store.has_model(self._checkpoint):
                 num_teams = copy_store.num_suppliers
-            elif copy_store.verify(self._checkpoint):  # The copy has the model too.
+            elif copy_store.adopt_as_model(self._checkpoint):
                 num_teams = 1
             else:
                 self._give_up()

@@ -50,7 +50,6 @@ from diamond.runtime.federation.network.site import MAX_RETRY_SECONDS
 from diamond.runtime.federation.stages.message_schedule import Allowance
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record_backup import OWN_BACKUP_FILE, BackupSource
-from diamond.runtime.federation.state.saved_work import advise_on_loss
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.training.controller import RunController
 
@@ -196,20 +195,10 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
         if (loss := self._checkpoints.find_unaccepted_loss(connections, step)) is None:
             return False
         reason = f"lacks its stage's checkpoint of step {loss.step:,}"
-        # A team that was away has never had the step, and its users can mend nothing.
-        grid = self._spec.grid
-        saving_teams = {
-            grid.locate(connection.site).replica
-            for connection in connections
-            if any(
-                checkpoint.step == loss.step for checkpoint in connection.saved or ()
-            )
-        }
-        at_fault = [x for x in loss.sites if grid.locate(x).replica in saving_teams]
-        at_fault = at_fault or loss.sites
+        advice = self._gateway.saved_work.advise(loss)
         for connection in connections:
-            if connection.site in at_fault and not connection.dropped_for:
-                self._gateway.drop(connection, f"{reason}: {advise_on_loss(step)}")
+            if connection.site in loss.sites and not connection.dropped_for:
+                self._gateway.drop(connection, f"{reason}: {advice}")
         return True
 
     def can_catch_up(self, member: int) -> bool:

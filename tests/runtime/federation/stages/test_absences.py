@@ -51,9 +51,10 @@ class Group:
             **dict.fromkeys(("hold", "count_queued", "is_stalled"), lambda *_: 0),
         )
         self.savers = set()
-        authority = MagicMock(list_new=set, mark_saved=self.savers.update)
+        accepted = MagicMock(covers=lambda steps: False, ask=str)
+        authority = MagicMock(list_accepted_losses=dict, mark_saved=self.savers.update)
         gateway.saved_work = SavedWork(
-            gateway.record, authority, accepts_loss=False, note=print
+            gateway.record, authority, accepted=accepted, note=print
         )
         gateway.drop_if_hung = lambda *_: None
         gateway.receive = lambda _: self._events.popleft() if self._events else None

@@ -28,6 +28,7 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import MAX_SAVED_STEPS
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.spool import Spool
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import Record
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.stages.test_best_step import open_watch
@@ -335,7 +336,7 @@ def test_a_rollback_deletes_later_copies_but_no_final_model(tmp_path):
     ],
 )
 def test_a_new_cut_needs_consent_only_for_a_loss(
-    copies, keeps_best, problem, saved, monkeypatch
+    copies, keeps_best, problem, saved, tmp_path, monkeypatch
 ):
     copy_store = mock.Mock(copies=parse_ids(copies))
     copy_store.checkpoints.all_steps.return_value = [x.step for x in copy_store.copies]
@@ -345,8 +346,15 @@ def test_a_new_cut_needs_consent_only_for_a_loss(
     record = Record(
         meta={"fields": {"blocks of the stages": "1, 2"}}, saved=parse_ids("2a 4a 5a")
     )
-    if problem:
+    (tmp_path / "sites").mkdir()
+
+    def serve(may_change):
+        accepted = AcceptedLosses(tmp_path, may_change=may_change)
+        recut.plan_recut(spec, record, accepted, note=print)
+
+    # `--change` accepts the loss only after a command without it has shown that.
+    for may_change in (True, True, False) if problem else ():
         with pytest.raises(SetupError, match=problem):
-            recut.plan_recut(spec, record, may_change=False, note=print)
-    recut.plan_recut(spec, record, may_change=bool(problem), note=print)
+            serve(may_change)
+    serve(may_change=bool(problem))
     assert record.saved == parse_ids(saved)

@@ -31,7 +31,9 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import Bye, PolicyError, SiteReady
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.saved_arrays import SavedArrays
+from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import FormerSettings, Record
+from diamond.runtime.storage.steps_at_risk import StepRange
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import compile_stages, write_scheme
 from tests.helpers.studies import PATIENCE, KilledError
@@ -475,7 +477,7 @@ def test_a_copy_goes_on_after_a_restart(start, num_kept, tmp_path, monkeypatch):
     assert Hub(tmp_path, monkeypatch).sent[3][0].start == num_kept
 
 
-def test_another_cut_discards_no_step_unasked(monkeypatch):
+def test_another_cut_discards_no_step_unasked(tmp_path, monkeypatch):
     copy_store = mock.Mock(copies=[SAVED, CheckpointId(4, "a")], verify=SAVED.__eq__)
     monkeypatch.setattr(recut, "CopyStore", lambda _: copy_store)
     old, new = ({"fields": {"blocks of the stages": x}} for x in ("1, 2", "2, 1"))
@@ -487,8 +489,12 @@ def test_another_cut_discards_no_step_unasked(monkeypatch):
         archived=[CheckpointId(3, "a")],
     )
     with pytest.raises(SetupError, match=r"3 steps after step 2.*step 1.*archived .3"):
-        recut.plan_recut(study, record, False, print)
-    recut.plan_recut(study, record, True, print)
+        recut.plan_recut(study, record, AcceptedLosses(tmp_path), print)
+    with pytest.raises(SetupError, match="--give-up 1-5"):
+        accepted = AcceptedLosses(tmp_path, [StepRange(3, 5)])
+        recut.plan_recut(study, record, accepted, print)
+    accepted = AcceptedLosses(tmp_path, [StepRange(1, 5)])
+    recut.plan_recut(study, record, accepted, print)
     assert record.saved == [SAVED]
 
 

@@ -42,8 +42,8 @@ class Group(Consortium):
             shutil.copy(folder / "words.txt", folder / name)
         write, self.signals, self.former = CopyStore.write, [], {}
 
-        def write_and_tell(copy_store, uploads, tokenizer):
-            write(copy_store, uploads, tokenizer)
+        def write_and_tell(copy_store, uploads, tokenizer, **options):
+            write(copy_store, uploads, tokenizer, **options)
             self.coordinator.note(f"has copy {uploads[0].checkpoint.step}.")
 
         monkeypatch.setattr(CopyStore, "write", write_and_tell)
@@ -120,7 +120,21 @@ def test_with_rare_copies_all_go_back_to_an_old_one(tmp_path, monkeypatch):
     group.sites[1].at[9] = kill
     group.train(copy_every=math.inf)
     assert group.list_starts() == [0, 2]
-    assert group.coordinator.count("has copy") == 1
+    assert group.coordinator.count("has copy") == 2  # The second is of the last step.
+    group.assert_equal_to_launch(group.text)
+
+
+def test_another_round_needs_no_directory_of_a_site(tmp_path, monkeypatch):
+    group = Group(
+        tmp_path, monkeypatch, train=LORA, steps=5, optimizer="adam(lr = 0.01)"
+    )
+    group.train(copy_every=math.inf)
+    assert read_status(group.run_dir).state == "finished"
+    shutil.rmtree(group.site_dir(1))
+    del group.invitations[1]
+    group.text = group.text.replace("steps = 5", "steps = 7")
+    group.train_again()
+    assert group.list_starts() == [0, 5]
     group.assert_equal_to_launch(group.text)
 
 

@@ -20,6 +20,7 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import save_policy
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.copies import sender
+from diamond.runtime.federation.copies.protocol import LAST_COPY
 from diamond.runtime.federation.copies.transfers import Upload
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.stages import stage as stage_site
@@ -95,6 +96,8 @@ def read_served_run(study):
 def test_a_restarted_coordinator_fetches_only_the_missing_parts(tmp_path, monkeypatch):
     def count_and_stop(upload, message):
         receive(upload, message)
+        if upload.request.purpose == LAST_COPY:
+            return
         sizes[upload.connection.site].append(message.num_bytes)
         totals[upload.connection.site] = upload.source.size
         if sum(map(len, sizes.values())) == 5:

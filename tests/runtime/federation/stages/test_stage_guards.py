@@ -371,7 +371,7 @@ class Coordinator:
         gateway = SimpleNamespace(
             record=self.record,
             saved_work=SavedWork(
-                self.record, mock.Mock(), accepts_loss=True, note=print
+                self.record, mock.MagicMock(), accepted=mock.Mock(), note=print
             ),
             hub=SimpleNamespace(
                 hold=lambda connection: None,

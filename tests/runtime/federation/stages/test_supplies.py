@@ -36,11 +36,13 @@ def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path):
     copies = object.__new__(store.CopyStore)
     copies.checkpoints = CheckpointStore(tmp_path / "checkpoints")
     copies.stages = [STAGE]
-    copies.copies = [SAVED]
+    copies.copies, copies._stores = [SAVED], {SAVED: copies.checkpoints}
     copies._spec = mock.Mock()
     copies._spec.job.parts = [mock.Mock(blocks=range(size)) for size in (1, 2)]
     arrays = {copies._to_saved(0, name): x for name, x in ARRAYS.items()}
-    copies.checkpoints.save(2, arrays, {store.CUT: ["1, 2", "1"], store.REPLICA: 1})
+    copies.checkpoints.save(
+        2, arrays, {store.CUT: ["1, 2", "1"], store.COPIED_REPLICA: 1}
+    )
     for blocks, replica, lacks in [
         ("1, 2", 1, []),
         ("2, 1", None, ["rules/site.0/anchor"]),

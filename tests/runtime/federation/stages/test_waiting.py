@@ -85,9 +85,17 @@ def test_all_go_back_only_if_no_training_stage_makes_progress(
 
 
 @pytest.mark.parametrize(
-    ("held", "dropped"), [(["2a 4a", "2a", "2a", "2a"], [1]), (["2a"] * 4, [0, 2])]
+    ("held", "absentees", "dropped"),
+    [
+        (["2a 4a", "2a", "2a", "2a"], [2, 3], [1]),
+        (["2a 4a", "2a", "2a", "2a"], [], [1, 3]),
+        (["2a"] * 4, [], [0, 2]),
+    ],
 )
-def test_a_team_that_never_had_a_step_is_not_refused_for_it(held, dropped, group):
+def test_a_team_that_never_had_a_step_is_not_refused_for_it(
+    held, absentees, dropped, group
+):
+    group.transport._record.absentees = {"4": absentees}
     restart(group, "2a 4a", held)
     assert group.dropped == dropped
     assert group.transport._record.saved_step == 4

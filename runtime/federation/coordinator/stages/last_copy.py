@@ -1,0 +1,48 @@
+"""Copies the last step of a pipeline, after the final model and before the sites leave.
+
+The final model has no optimizer, so no training can go on from it. People delete the
+directory of a finished run, and without this copy, one such site would send another
+round back to the last copy that was made during training.
+"""
+
+import time
+
+from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.copies import protocol as wire
+from diamond.runtime.federation.copies.collector import CopyCollector
+from diamond.runtime.federation.stages.spec import PipelineSpec
+from diamond.runtime.system.notes import as_warning
+
+
+def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
+    """Returns once the copy is stored, or warns that the sites cannot supply it."""
+    if spec.num_replicas > 1 and not spec.quorum:
+        return  # Each stage of that step is on several disks.
+    gateway = handover.gateway
+    collector = CopyCollector(
+        spec, gateway, choose_best=lambda steps: None, copy_every=0, is_last=True
+    )
+    try:
+        _collect(collector, handover)
+    finally:
+        collector.close()
+        for last in set(gateway.record.saved[-1:]) - set(collector.list_copies()):
+            warning = (
+                f"the last step, {last.step:,}, has no copy here, so another round "
+                "needs the run directory of each site to go on from it"
+            )
+            gateway.note(as_warning(warning))
+
+
+def _collect(collector: CopyCollector, handover: Handover) -> None:
+    """Serves the sites while a copy arrives, or while one that is away may bring it."""
+    asked_at = time.monotonic()
+    while collector.is_busy or collector.wants_copy:
+        collector.tick(wire.LAST_COPY)
+        uploading = collector.list_uploading()
+        for connection in uploading:
+            handover.gateway.drop_if_hung(connection, asked_at, handover.patience)
+        needed = {x.site for x in uploading} or handover.list_awaited()
+        if not (needed or collector.is_busy):
+            return
+        handover.receive(needed, collector.receive)
