@@ -127,7 +127,7 @@ def read_configs_from_hub(note: NoteFn) -> AbstractContextManager[None]:
 
             raise SetupError(
                 f"`{name}` may change during a run, so name its whole commit: write "
-                f'`pretrained = "{resolve_model(name)}"`'
+                f'`pretrained = "{resolve_model(name, note)}"`'
             )
 
     return fetch_configs(fetch)

@@ -14,6 +14,7 @@ from urllib.parse import quote, unquote
 from huggingface_hub import constants
 
 from diamond.dsl.vocabulary.hub.names import HubModel
+from diamond.runtime.hub.remote import retries
 
 
 class StandInHub:
@@ -26,6 +27,10 @@ class StandInHub:
             "cut" after a half, "flip" a byte, "whole" despite a range, or "busy".
         token: The login that all files need, if the models are gated.
         is_down: Whether all connections are closed without an answer.
+        answers: By a part of a path, what the next requests for it get in place of the
+            usual: a status, headers and perhaps a body, None for the usual, or "stall".
+        page_size: The most entries on one page of a list of files.
+        waits: The seconds of each pause of the client, which take no real time.
     """
 
     def __init__(self):
@@ -36,6 +41,9 @@ class StandInHub:
         self.faults = {}
         self.token = None
         self.is_down = False
+        self.answers = {}
+        self.page_size = 1000
+        self.waits = []
         self.url = self.storage_url = ""
 
     def publish(self, repo, folder):
@@ -73,6 +81,11 @@ class Handler(BaseHTTPRequestHandler):
         hub.requests.append((path, self.headers))
         if hub.is_down:
             return None
+        due = (queue for part, queue in hub.answers.items() if part in path and queue)
+        if (answer := next(due, [None]).pop(0)) == "stall":
+            return self.rfile.read(1)  # This returns once the client has given up.
+        if answer:
+            return self.answer(*answer)
         if stored := re.fullmatch(r"/storage/(\w+)/(.+)", path):
             return self.send_file(stored[2], hub.commits[stored[1]][stored[2]], {})
         route = r"(?:/api/models)?/([^/]+/[^/]+)/(?:tree|resolve)/([^/]+)/?(.*)"
@@ -84,8 +97,7 @@ class Handler(BaseHTTPRequestHandler):
         if (files := hub.commits.get(commit)) is None:
             return self.answer(404, {"X-Error-Code": "RevisionNotFound"})
         if not name:
-            tree = [describe_file(*item) for item in files.items()]
-            return self.answer(200, {}, json.dumps(tree).encode())
+            return self.send_page(path, files)
         if hub.token and self.headers["Authorization"] != f"Bearer {hub.token}":
             return self.answer(401, {"X-Error-Code": "GatedRepo"})
         if name not in files:
@@ -98,6 +110,15 @@ class Handler(BaseHTTPRequestHandler):
         headers["X-Linked-Size"] = entry["size"]
         headers["Location"] = f"{hub.storage_url}/storage/{commit}/{quote(name)}"
         return self.answer(302, headers)
+
+    def send_page(self, path, files):
+        hub = self.server.hub
+        start = int(self.path.partition("cursor=")[2] or 0)
+        stop = start + hub.page_size
+        tree = [describe_file(*item) for item in files.items()]
+        link = f'<{hub.url}{path}?cursor={stop}>; rel="next"'
+        headers = {"Link": link} if stop < len(tree) else {}
+        return self.answer(200, headers, json.dumps(tree[start:stop]).encode())
 
     def send_file(self, name, data, headers):
         if self.command == "HEAD":
@@ -145,6 +166,8 @@ def serve_hub(monkeypatch, cache):
         listen(hub, "127.0.0.1") as hub.url,
         listen(hub, "localhost") as hub.storage_url,
     ):
+        monkeypatch.setattr(retries, "sleep", hub.waits.append)
+        monkeypatch.setattr(retries, "monotonic", lambda: sum(hub.waits))
         for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")

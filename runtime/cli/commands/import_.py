@@ -60,7 +60,7 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
         if _is_on_hub(folder):
             from diamond.runtime.hub.remote.client import resolve_model
 
-            model = resolve_model(str(folder))
+            model = resolve_model(str(folder), click.echo)
             data = import_from_hub(model, to, click.echo, **sizes)
             settings += f'; source = "{model}"'
         else:

@@ -88,7 +88,7 @@ def open_model(
     """
     hub = None
     if is_on_hub(name):
-        hub = resolve_model(name)
+        hub = resolve_model(name, note)
         path = project / str(hub)
         for each in (path.parent, path):
             if not os.path.lexists(each):

@@ -74,8 +74,8 @@ _LEAST_SAVING = 2**38
 
 def import_from_hub(model: HubModel, to: Path, log: LogFn, **sizes: int | None) -> str:
     """Works like `import_folder`, once it has fetched a model into the Hub's cache."""
-    from diamond.runtime.hub.remote import client
     from diamond.runtime.hub.remote.folder import fetch_small_files
+    from diamond.runtime.hub.remote.library import go_offline
 
     # These mistakes should not have to wait for hours of download.
     for library in ("torch", "transformers"):
@@ -92,7 +92,7 @@ def import_from_hub(model: HubModel, to: Path, log: LogFn, **sizes: int | None) 
         others = [name for name in folder.files if not is_weights_file(name)]
         folder.fetch([*others, *folder.list_weights()])
         (path / LISTING_FILE).unlink()  # The layout takes its place.
-        client.go_offline()
+        go_offline()
         try:
             return import_folder(path, to, log, **sizes)
         except SetupError as error:

@@ -9,7 +9,6 @@ home's link may be half an hour's work.
 import contextlib
 import os
 import shutil
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,17 +17,13 @@ from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.vocabulary.hub.names import HubModel
 from diamond.runtime.console.gauge import Gauge
 from diamond.runtime.failures import DataError, as_data_error
-from diamond.runtime.hub.remote import client
+from diamond.runtime.hub.remote import client, records, retries
+from diamond.runtime.hub.remote.causes import UnreachableError
 from diamond.runtime.hub.remote.listing import HubFile
 from diamond.runtime.storage import files
 from diamond.runtime.system.notes import NoteFn
 
-PAUSE_SECONDS = 8.0  # the time between two notes, or two tries
-# A download that has begun outlasts a night without a link, since nobody may be
-# watching. One that cannot begin fails soon, while its user is still there.
-MAX_RETRIES = round(12 * 3600 / PAUSE_SECONDS)
-MAX_FIRST_RETRIES = 2
-RETRIES_PER_NOTE = 8
+PAUSE_SECONDS = 8.0  # the most time between two notes
 _ROOM_ADVICE = (
     "make room there, or set HF_HUB_CACHE to a folder on another disk, and run this "
     "command again"
@@ -66,7 +61,7 @@ class HubCache:
         Raises:
             DataError: If the disk is full, or the Hub does not supply a file.
         """
-        blobs = client.locate_cache(self.model) / "blobs"
+        blobs = records.locate_cache(self.model.repo) / "blobs"
         with as_data_error(f"{blobs} cannot be written", hint=_ROOM_ADVICE):
             blobs.mkdir(parents=True, exist_ok=True)
             left = {name: self.count_left(file) for name, file in wanted.items()}
@@ -93,7 +88,18 @@ class HubCache:
                         gauge.skip(left[name])
                     else:
                         self._download_file(name, file, gauge)
+                    self.link(name, file)
                 yield name, blob
+        client.record_if_main(self.model, self.note)
+
+    def link(self, name: str, file: HubFile) -> None:
+        """Puts a cached file into the snapshot of this commit, unless it is there."""
+        # Only other programs need this link, and not every file system has links.
+        with contextlib.suppress(OSError):
+            if not (link := self._locate_link(name)).exists():
+                link.parent.mkdir(parents=True, exist_ok=True)
+                link.unlink(missing_ok=True)
+                link.symlink_to(os.path.relpath(self._locate_blob(file), link.parent))
 
     def is_sound(self, path: Path, name: str, file: HubFile) -> bool:
         """Reads `path`, and returns whether it has the bytes of the file `name`."""
@@ -137,43 +143,33 @@ class HubCache:
                 )
             self.note(f"`{name}` has arrived damaged, and is fetched again")
             gauge.skip(-file.size)
-        blob = self._locate_blob(file)
-        files.rename(partial, blob)
-        # Only other programs need this link, and not every file system has links.
-        with contextlib.suppress(OSError):
-            link = self._locate_link(name)
-            link.parent.mkdir(parents=True, exist_ok=True)
-            link.unlink(missing_ok=True)
-            link.symlink_to(os.path.relpath(blob, link.parent))
+        files.rename(partial, self._locate_blob(file))
+        with contextlib.suppress(OSError):  # The snapshot may have a damaged copy.
+            self._locate_link(name).unlink()
 
     def _complete(self, name: str, file: HubFile, gauge: Gauge) -> None:
         """Appends what an unfinished file lacks, over any number of connections."""
-        num_retries = 0
+        failures = retries.Retries(self.note)
         with self._locate_partial(file).open("ab") as stream:
             while (start := stream.tell()) < file.size:
                 try:
                     for chunk in client.iter_bytes(self.model, name, start, file.size):
                         gauge.add(stream.write(chunk))
                         self._has_begun = True
-                        num_retries = 0
-                except client.UnreachableError as error:
+                        failures.reset()
+                except UnreachableError as error:
+                    # One that cannot begin fails soon, while its user is still there.
                     has_begun = self._has_begun or start > 0
-                    if num_retries >= (MAX_RETRIES if has_begun else MAX_FIRST_RETRIES):
-                        raise
-                    if num_retries == 0 or not has_begun:
-                        self.note(f"the download of `{name}` has broken off; retrying")
-                    elif num_retries % RETRIES_PER_NOTE == 0:
-                        self.note(f"still retrying, until Ctrl-C; {error}")
-                    num_retries += 1
-                    time.sleep(PAUSE_SECONDS)
+                    patience = retries.OVERNIGHT if has_begun else retries.USUAL
+                    failures.wait(error, patience)
             stream.flush()
             files.sync(stream.fileno())
 
     def _locate_blob(self, file: HubFile) -> Path:
-        return client.locate_cache(self.model) / "blobs" / file.digest
+        return records.locate_cache(self.model.repo) / "blobs" / file.digest
 
     def _locate_partial(self, file: HubFile) -> Path:
         return self._locate_blob(file).with_suffix(".diamond.incomplete")
 
     def _locate_link(self, name: str) -> Path:
-        return client.locate_cache(self.model) / "snapshots" / self.model.commit / name
+        return records.locate_snapshot(self.model) / name

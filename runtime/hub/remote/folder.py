@@ -18,8 +18,9 @@ from diamond.dsl.vocabulary.hub.hugging_face import INDEX_FILE, SINGLE_FILE
 from diamond.dsl.vocabulary.hub.names import HubModel
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.file_names import is_small_file, is_weights_file
-from diamond.runtime.hub.remote import client, listing
+from diamond.runtime.hub.remote import client, listing, records, retries
 from diamond.runtime.hub.remote.cache import HubCache
+from diamond.runtime.hub.remote.causes import AbsentHubError
 from diamond.runtime.hub.remote.listing import HubFile
 from diamond.runtime.storage import files
 from diamond.runtime.storage.caches.entries import load_cached
@@ -88,6 +89,7 @@ class HubFolder:
                 copies = self._cache.list_copies(name, file)
                 if sound := [x for x in copies if self._cache.is_sound(x, name, file)]:
                     self._add(name, sound[0])
+                    self._cache.link(name, file)
                 else:
                     wanted[name] = file
             if wanted:
@@ -97,7 +99,7 @@ class HubFolder:
         try:
             for name, blob in self._cache.download(wanted):
                 self._add(name, blob)
-        except client.AbsentHubError as error:
+        except AbsentHubError as error:
             missing = [name for name in wanted if not (self.path / name).exists()]
             words = [self.model.repo, *missing, "--revision", self.model.commit]
             raise DataError(
@@ -108,7 +110,7 @@ class HubFolder:
     def check_access(self, names: Iterable[str]) -> None:
         """Fails now if files have to be downloaded, and the model is gated or gone."""
         if self.count_download(names):
-            client.check_access(self.model)
+            client.check_access(self.model, self.note)
 
     def remove_damaged(self, names: Iterable[str]) -> None:
         """Takes those of some files out of the folder that have another digest."""
@@ -185,21 +187,44 @@ def fetch_small_files(
     """
     listed = listing.read_listing(path)
     if listed is None or not listing.is_confirmed(path):
+        snapshot = None if listed else records.list_snapshot(model)
         try:
-            listed = _choose_files(model, client.list_files(model))
+            patience = retries.WHILE_BUSY if listed or snapshot else retries.USUAL
+            listed = _obtain_listing(model, patience, note)
             listing.write_listing(path, listed)
-        except client.AbsentHubError:
+        except AbsentHubError:
+            if snapshot:
+                listed = _choose_files(model, snapshot)
+                listing.write_listing(path, listed, is_from_hub=False)
             if listed is None:
                 raise
             warning = as_warning(
-                f"without the Hub, only a coordinator's word says that {path} has "
-                f"{model.label}"
+                f"without the Hub, only a coordinator's word or another program's "
+                f"download says that {path} has all of {model.label}"
             )
             note(warning)
     folder = HubFolder(model=model, path=path, files=listed, note=note, root=root)
     folder.remove_unlisted()
     folder.fetch(folder.list_small_files())
     return folder
+
+
+def _obtain_listing(
+    model: HubModel, patience: retries.Patience, note: NoteFn
+) -> dict[str, HubFile]:
+    """Returns the files that Diamond may fetch, from the Hub or else from its cache."""
+    # A commit never changes, so a cached list is not worth a wait. The Hub is still
+    # asked first, so that a wrong list from a mirror does not stay for ever.
+    cached = records.recall_listing(model)
+    try:
+        found = client.list_files(model, retries.ONE_TRY if cached else patience, note)
+    except DataError:
+        if not cached:
+            raise
+        found = cached
+    listed = _choose_files(model, found)
+    records.record_listing(model, listed)
+    return listed
 
 
 def _choose_files(model: HubModel, found: Mapping[str, HubFile]) -> dict[str, HubFile]:

@@ -83,13 +83,16 @@ def read_listing(folder: Path) -> dict[str, HubFile] | None:
         return listing
 
 
-def write_listing(folder: Path, listing: Mapping[str, HubFile]) -> None:
-    """Creates a model's folder with the Hub's listing, or raises `DataError`."""
+def write_listing(
+    folder: Path, listing: Mapping[str, HubFile], *, is_from_hub: bool = True
+) -> None:
+    """Creates a model's folder with its listing, or raises `DataError`."""
     text = json.dumps({"format": FORMAT, "files": listing}, sort_keys=True) + "\n"
     with as_data_error(f"{folder} cannot be written"):
         folder.mkdir(parents=True, exist_ok=True)
         files.write_atomic(folder, LISTING_FILE, text.encode())
-        files.write_atomic(folder, CONFIRMED_FILE, _digest_listing(folder))
+        if is_from_hub:
+            files.write_atomic(folder, CONFIRMED_FILE, _digest_listing(folder))
 
 
 def is_confirmed(folder: Path) -> bool:

@@ -26,7 +26,7 @@ from diamond.runtime.federation.messages.protocol import DeclinedError, PolicyEr
 from diamond.runtime.federation.site.model_files import check_with_hub
 from diamond.runtime.hub.pretrained.fetching import fetch_base
 from diamond.runtime.hub.pretrained.shards import Shards
-from diamond.runtime.hub.remote import listing
+from diamond.runtime.hub.remote import listing, records
 from diamond.runtime.policy.limits import DataLimits
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
@@ -145,6 +145,7 @@ def site(hub, tmp_path):
     scheme, _ = load_text(text, overrides=[f'train.pretrained="{model}"'])
     fetch_base(scheme, tmp_path, print, needs_weights=False)
     (tmp_path / str(model) / listing.CONFIRMED_FILE).unlink()
+    shutil.rmtree(records.locate_cache(model.repo))  # The site has not asked the Hub.
     return SimpleNamespace(
         scheme=scheme,
         folder=tmp_path / str(model),

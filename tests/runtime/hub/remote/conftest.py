@@ -1,13 +1,11 @@
 import pytest
 
-from diamond.runtime.hub.remote import cache
 from tests.helpers.model_folders import split_weights, write_chat_model
 from tests.helpers.stand_in_hub import serve_hub
 
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "PAUSE_SECONDS", 0)
     with serve_hub(monkeypatch, tmp_path / "cache") as hub:
         yield hub
 

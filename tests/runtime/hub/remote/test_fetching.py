@@ -10,7 +10,7 @@ import huggingface_hub
 import pytest
 
 from diamond.runtime.failures import DataError
-from diamond.runtime.hub.remote import cache, client, folder, listing
+from diamond.runtime.hub.remote import client, folder, listing, retries
 from diamond.runtime.hub.remote.folder import fetch_small_files
 
 SHARD = "0.safetensors"
@@ -56,24 +56,25 @@ def test_the_cache_is_shared_with_the_library(hub, model, base):
 
 
 def test_a_branch_that_moves_changes_nothing(hub, model, base, tmp_path):
-    assert client.resolve_model("owner/model") == model
+    assert client.resolve_model("owner/model", print) == model
     shutil.copytree(tmp_path / "published", tmp_path / "later")
     (tmp_path / "later" / SHARD).write_text("other weights")
     later = hub.publish("owner/model", tmp_path / "later")
-    assert client.resolve_model("owner/model@main") == later != model
+    assert client.resolve_model("owner/model@main", print) == later != model
     base.fetch([SHARD])
     assert_published(base)
 
 
 def test_a_new_start_goes_on_in_the_middle_of_a_file(hub, model, base, monkeypatch):
-    monkeypatch.setattr(cache, "MAX_RETRIES", 0)
+    overnight = retries.OVERNIGHT
+    monkeypatch.setattr(retries, "OVERNIGHT", retries.ONE_TRY)
     hub.faults[SHARD] = ["cut"]
     with pytest.raises(DataError, match=f"`hf download owner/model {SHARD} --rev"):
         base.fetch([SHARD])
     size = base.files[SHARD].size
     assert base.count_download([SHARD]) == size - size // 2
-    monkeypatch.setattr(cache, "MAX_RETRIES", 9)
-    hub.faults[SHARD] = ["busy"] * 5  # The link is not back yet.
+    monkeypatch.setattr(retries, "OVERNIGHT", overnight)
+    hub.faults[SHARD] = ["busy"] * 9  # The link is not back yet.
     fetch_small_files(model, base.path, print).fetch([SHARD])
     assert list_ranges(hub)[-1] == f"bytes={size // 2}-{size - 1}"
     assert_published(base)
@@ -142,7 +143,7 @@ def test_the_advice_on_mirrors_keeps_the_token_at_home(
     variable = "HF_HUB_DISABLE_IMPLICIT_TOKEN"
     hub.is_down = True
     with pytest.raises(DataError, match=f"a mirror, with {variable}=1"):
-        client.resolve_model("owner/model")
+        client.resolve_model("owner/model", print)
     hub.is_down = False
     monkeypatch.setenv("HF_TOKEN", "made-up")
     monkeypatch.setattr(huggingface_hub.constants, variable, True)
@@ -160,15 +161,15 @@ def test_a_full_disk_is_found_before_the_download(hub, base, monkeypatch):
 
 def test_each_failed_lookup_has_its_way_out(hub, model, monkeypatch):
     with pytest.raises(DataError, match="no model `owner/typo`: check the name"):
-        client.resolve_model("owner/typo")
+        client.resolve_model("owner/typo", print)
     with pytest.raises(DataError, match="no revision `v2`"):
-        client.resolve_model("owner/model@v2")
+        client.resolve_model("owner/model@v2", print)
     hub.is_down = True
     with pytest.raises(DataError, match="set HF_ENDPOINT to a mirror"):
-        client.resolve_model("owner/model")
+        client.resolve_model("owner/model", print)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(DataError, match="HF_HUB_OFFLINE is set"):
-        client.resolve_model("owner/model")
+        client.resolve_model("owner/model", print)
 
 
 def test_a_model_in_pickles_is_refused(hub, model, tmp_path):
