@@ -74,6 +74,8 @@ class CheckpointStore(CheckpointReader):
         best_step: A step that is exempt from rotation, or None. Set by the caller.
         defers_rotation: Whether a save leaves its old steps for the next save, or
             `finish_rotation`, to delete. The most steps on disk at once stay the same.
+        keeps_old_steps: Whether the scheme archives steps or keeps the best one. Set by
+            the caller, since a step that has lost its manifest cannot tell.
 
     Example:
         >>> import tempfile
@@ -86,6 +88,7 @@ class CheckpointStore(CheckpointReader):
 
     best_step: int | None = None
     defers_rotation = False
+    keeps_old_steps = False
 
     def __init__(
         self,
@@ -318,9 +321,8 @@ class CheckpointStore(CheckpointReader):
 
         def make_directory() -> None:
             self._home.check_held()
-            if parse_step_name(path.name) is not None and unfinished.lacks_manifest(
-                path
-            ):
+            is_step = parse_step_name(path.name) is not None
+            if is_step and unfinished.lacks_manifest(path):
                 self.quarantine(content.step, _NO_MANIFEST)
             _delete_step(path)  # An interrupted save may have left files behind.
             files.make_directory(path)
@@ -420,8 +422,8 @@ class CheckpointStore(CheckpointReader):
         ]
         if in_bucket := self._home.list_incomplete(self.directory):
             complete = self.all_steps()
-            has_archive = any(map(self._is_archived, complete))
-            steps += unfinished.select_unexplained(in_bucket, complete, has_archive)
+            keeps_old = self.keeps_old_steps or any(map(self._is_archived, complete))
+            steps += unfinished.select_unexplained(in_bucket, complete, keeps_old)
         return sorted(set(steps))
 
     def _rotate(self, step: int, best_step: int | None) -> None:

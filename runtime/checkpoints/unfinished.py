@@ -42,25 +42,25 @@ def lacks_manifest(folder: Path) -> bool:
 
 
 def select_unexplained(
-    incomplete: Collection[int], complete: Collection[int], has_archive: bool
+    incomplete: Collection[int], complete: Collection[int], keeps_old: bool
 ) -> list[int]:
     """Returns those of a bucket's steps without manifests that no crash explains.
 
     A bucket has no marks, so a step's position decides. A crash leaves a newest step,
     which was being sent, and an older one, which was being deleted. In a run that
-    archives steps, the older one may as well be one of those.
+    archives steps or keeps its best one, the older one may as well be such a step.
 
     Example:
-        >>> select_unexplained([10, 40], [20, 30], has_archive=False)
+        >>> select_unexplained([10, 40], [20, 30], keeps_old=False)
         []
-        >>> select_unexplained([10, 40, 50], [20, 30], has_archive=True)
+        >>> select_unexplained([10, 40, 50], [20, 30], keeps_old=True)
         [10, 40, 50]
     """
     latest = max(complete, default=-1)
     older = [step for step in incomplete if step < latest]
     newer = [step for step in incomplete if step > latest]
     unexplained = []
-    if len(older) > 1 or has_archive:
+    if len(older) > 1 or keeps_old:
         unexplained += older
     if len(newer) > 1:
         unexplained += newer

@@ -12,16 +12,23 @@ from pathlib import Path
 import pytest
 from obstore.exceptions import AlreadyExistsError
 
+from diamond.dsl.vocabulary import Best
 from diamond.runtime import homes as core_homes
 from diamond.runtime.assembly.homes import to_run_path
 from diamond.runtime.buckets import clients, lease, publisher, silence
 from diamond.runtime.buckets.bucket import QUICK_SECONDS, Bucket
 from diamond.runtime.buckets.lease import Lease, LeaseLostError, hold_lease
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
+from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import PIN_FILE
+from diamond.runtime.training.saving.lost_steps import check_complete
+from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.training.saving.run_store import RunStore
+from diamond.runtime.training.saving.start import find_start
+from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.buckets import (
     URL,
     fail,
@@ -445,3 +452,37 @@ def test_steps_that_have_lost_their_manifests_are_set_aside(memory):
     objects = memory.read_all()
     for name, data in shards.items():
         assert objects[name.replace("/state/", ".damaged/state/", 1)] == data
+
+
+def test_a_run_without_any_manifest_is_refused_and_keeps_its_shards(memory):
+    with training() as save:
+        save(1)
+        save(2)
+    bucket = Bucket(Path("s3/lab/run"))
+    bucket.delete([f"checkpoints/step-{x:08}/MANIFEST.json" for x in (1, 2)])
+    shards = {k: v for k, v in memory.read_all().items() if "/state/" in k}
+    with (
+        pytest.raises(SetupError, match=f"{URL} had saved step 2"),
+        open_run(to_run_path(URL), "tiny", note=pytest.fail) as run,
+    ):
+        check_complete(RunStore(run, Fingerprint({}), warn=pytest.fail))
+    assert shards and shards.items() <= memory.read_all().items()
+
+
+@pytest.mark.parametrize("setting", [{"archive_every": 9}, {"keep": Best()}])
+def test_the_only_old_step_is_set_aside_if_the_run_keeps_such(memory, setting):
+    with open_run(to_run_path(URL), "tiny", note=pytest.fail) as run:
+        store = CheckpointStore(run.checkpoints)
+        store.best_step = 1
+        for step in (1, 2, 3):
+            store.save(step, {"x": step}, {})
+    Bucket(Path("s3/lab/run")).delete(["checkpoints/step-00000001/MANIFEST.json"])
+    shards = {k: v for k, v in memory.read_all().items() if "00001/state/" in k}
+    with (
+        pytest.warns(match="lacks its MANIFEST"),
+        open_run(to_run_path(URL), "tiny", note=pytest.fail) as run,
+    ):
+        schedule = TrainingSchedule(9, **setting)
+        find_start(RunStore(run, Fingerprint({})), schedule, 1, print)
+    moved = {k.replace("/state/", ".damaged/state/", 1): v for k, v in shards.items()}
+    assert moved and moved.items() <= memory.read_all().items()
