@@ -81,6 +81,11 @@ def run_guarded(
         if failure := as_plugin_failure(error):
             print_note(str(failure))
         return get_exit_code(error.diagnostics)
+    except SystemExit as error:
+        # A plugin's `sys.exit(0)` must not look like a run that has ended well.
+        if failure := as_plugin_failure(error):
+            return _report_failure(failure)
+        raise
     except BrokenPipeError:
         # The reader of stdout has closed it, as `head` does. Python flushes stdout
         # again at exit, which must not fail.

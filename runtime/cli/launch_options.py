@@ -5,6 +5,7 @@ Python script, and a job file for a scheduler. Each mode forwards some options t
 worker processes and rejects others. `LaunchOptions` does both by flag name.
 """
 
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,8 +14,12 @@ from click.core import ParameterSource
 
 from diamond.runtime.failures import SetupError
 
-# Arguments that make a Python interpreter run `diamondc`.
-DIAMONDC_ARGS = ("-m", "diamond.runtime.cli")
+# Arguments that make a Python interpreter run `diamondc`. `-P` keeps a file in the
+# working directory, such as a plugin, from hiding a library. A launcher that was itself
+# started by a plain `-m` may have found modules there, which its workers need too.
+DIAMONDC_ARGS: tuple[str, ...] = ("-m", "diamond.runtime.cli")
+if sys.flags.safe_path or not getattr(sys.modules["__main__"], "__spec__", None):
+    DIAMONDC_ARGS = ("-P", *DIAMONDC_ARGS)
 
 
 class HostRange(NamedTuple):

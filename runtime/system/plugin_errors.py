@@ -27,6 +27,8 @@ from diamond.runtime.failures import (
 
 # This process has imported these plugins. Each is a module's name or a resolved path.
 IMPORTED_PLUGINS: set[str] = set()
+# A file that is named like another module is imported with this before its name.
+PRIVATE_PREFIX = "_diamond_plugin_"
 _OWN_FOLDER = str(Path(__file__).parents[2]) + os.sep
 
 
@@ -79,7 +81,7 @@ def _list_folder_files(folders: Iterable[Path]) -> set[str]:
         names -= {"diamond", "__main__"}
         for name, module in list(sys.modules.items()):
             file = getattr(module, "__dict__", {}).get("__file__")
-            package = name.partition(".")[0]
+            package = name.removeprefix(PRIVATE_PREFIX).partition(".")[0]
             # Lying somewhere under the folder is not enough, since the folder may also
             # hold a virtual environment with other libraries. The file must be where
             # the module's name would put it, directly in the folder.
@@ -113,7 +115,7 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
     reason, place = str(error) if is_worded else "", None
     kind: type[Failure] = InvalidSchemeError
     # The outermost exception has the fullest message, and the innermost the origin.
-    while isinstance(cause, Exception) and not is_out_of_memory(cause):
+    while isinstance(cause, Exception | SystemExit) and not is_out_of_memory(cause):
         if isinstance(cause, OSError):
             # An `OSError` does not mean that the scheme is invalid. It becomes a
             # `RunError` if it may be temporary, as one of the network or of reading
@@ -131,7 +133,7 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
     return kind(f"--plugin {name}:{line}: {reason}\n  {line} | {code}")
 
 
-def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | None:
+def _find_plugin_line(error: BaseException, files: set[str]) -> tuple[str, int] | None:
     """Returns the innermost line in `files` that is to blame for `error`, if any."""
     frames = traceback.walk_tb(error.__traceback__)
     # A module's `__getattr__` raises `AttributeError` for a name that it lacks. The
@@ -160,7 +162,7 @@ def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | No
     return None
 
 
-def _describe(error: Exception) -> str:
+def _describe(error: BaseException) -> str:
     """Returns an exception's type, message and notes, without JAX's additions."""
     text = "".join(traceback.format_exception_only(error))
     text = text.partition("\n--------------------\n")[0].strip()

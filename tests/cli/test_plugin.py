@@ -1,7 +1,9 @@
 """Functions of a Python file as words of a scheme, by `--plugin`."""
 
+import codecs
 import importlib
 import json
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -10,9 +12,11 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.cli import launch_options
 from diamond.runtime.comparison.identity import hash_plugins
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.protocol import check_plugins, digest_plugins
+from diamond.runtime.system.plugin_errors import list_plugin_files
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WORDS = """\
@@ -55,6 +59,7 @@ replicas over host { }
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch, own_words):
     monkeypatch.syspath_prepend(tmp_path)  # and drops what `--plugin` adds
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
     monkeypatch.chdir(tmp_path)
     (tmp_path / "words.py").write_text(WORDS)
     (tmp_path / "own.diamond").write_text(SCHEME)
@@ -103,6 +108,7 @@ def test_arguments_are_checked_and_suggested(call):
             "import diamond\n@diamond.loss\ndef one(model, batch, f): ...\n",
             "`f` of `one`",
         ),
+        ("import sys\nsys.exit(0)\n", "words.py:2: SystemExit: 0: put"),
         ("x = 1\ndef\n", "words.py:2: SyntaxError"),
         ("x = 1\ncompile('def', 'other.py', 'exec')\n", "words.py:2: SyntaxError"),
     ],
@@ -112,6 +118,51 @@ def test_a_file_that_fails_is_told_with_its_line(call, folder, text, words):
     code, _, err = call("check", "own.diamond", "--plugin", "words.py")
     assert (code, err.count("\n")) == (2, 1)
     assert words in err
+
+
+def test_a_plugin_and_its_siblings_hide_no_module_from_others(
+    call, folder, monkeypatch
+):
+    for name in ("colorsys", "stringprep", "library"):
+        monkeypatch.setitem(sys.modules, name, None)  # The test's end restores it.
+        del sys.modules[name]
+    (own := folder / "own").mkdir()
+    (own / "codecs.py").write_text(f"import library, stringprep\n{WORDS}")
+    (own / "stringprep.py").write_text("IS_SIBLING = True\n")
+    (own / "colorsys.py").write_text("1 / 0\n")
+    (folder / "library.py").write_text("from colorsys import rgb_to_hsv\n")
+    code, _, err = call("check", "own.diamond", "--plugin", "own/codecs.py")
+    assert code == 0, err
+    assert sys.modules["codecs"] is codecs
+    assert sys.modules["stringprep"].IS_SIBLING
+    assert "stringprep.py hides Python's module" in err
+    files = {Path(x).name for x in list_plugin_files(["own/codecs.py"])}
+    assert files == {"codecs.py", "stringprep.py"}
+
+
+def test_a_file_in_the_working_directory_hides_no_library_from_a_worker(
+    folder, monkeypatch
+):
+    (folder / "click.py").write_text("1 / 0\n")
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)  # as in `diamondc`
+    arguments = runpy.run_path(launch_options.__file__)["DIAMONDC_ARGS"]
+    done = subprocess.run([sys.executable, *arguments, "--help"], capture_output=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_block_that_fills_the_memory_is_named(call, folder):
+    (folder / "words.py").write_text(
+        "import diamond\n@diamond.codec\ndef same():\n"
+        "    return lambda blocks, key: blocks, lambda payload: payload\n"
+    )
+    # No machine can address so many values.
+    codec = f"same(block = {10**15})"
+    (folder / "own.diamond").write_text(
+        "model mlp { }; data digits { }; mesh { host = 2 }\n"
+        f"replicas over host {{ compression = {codec} }}"
+    )
+    code, _, err = call("explain", "own.diamond", "--plugin", "words.py")
+    assert code == 1 and "lower `block`" in err and "batch" not in err
 
 
 def test_a_file_that_is_not_there_is_refused(call):
@@ -241,6 +292,7 @@ def plant(folder, anchor, statement):
         ("return jnp.mean", "batch['z']", "KeyError: 'z'"),
         ("x = np.random", "import json; json.loads('')", "Expecting value"),
         ("x = np.random", "diamond.datset", "no attribute `datset`"),
+        ("x = np.random", "raise SystemExit(0)", "SystemExit: 0"),
         # click takes this type for Ctrl-D.
         ("x = np.random", "raise EOFError('empty')", "EOFError: empty"),
         ("x = np.random", "diamond.dataset({}, batch=8)", ""),

@@ -21,6 +21,7 @@ from diamond.dsl.legality.timeline import iter_own_codecs
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginCodec, describe_common_defaults
+from diamond.runtime.failures import is_out_of_memory
 from diamond.runtime.tasks.user_code.digests import Computation
 
 # Two decodings of the same blocks may differ by this share of their norm. It leaves
@@ -33,7 +34,16 @@ _NUM_SAMPLES = 2**14
 def check_own_codecs(scheme: Scheme) -> None:
     """Raises `ValueError` if a plugin's codec in the scheme decodes wrong values."""
     for term in dict.fromkeys(term for _, term in iter_own_codecs(scheme)):
-        _check_values(term)
+        try:
+            _check_values(term)
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            problem = (
+                f"a few blocks of {term.block:,} values do not fit in memory: lower "
+                "`block`, or have the codec use less memory"
+            )
+            raise make_codec_error(term, problem) from None
 
 
 def list_codec_code(scheme: Scheme) -> dict[str, Computation]:
