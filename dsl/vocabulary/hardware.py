@@ -85,8 +85,14 @@ def _make_geforce(
     return Accelerator(kind, gib, bandwidth, host_bandwidth, tflops, chip)
 
 
-# These have 12 or 16 GB. The 3060, 4060 Ti and 5060 Ti are also sold with 8 GB.
-_SMALL_CARDS = (
+# The 3060, 4060 Ti and 5060 Ti are also sold with 8 GB, and the 3080 with 12 GB.
+_GEFORCE_CARDS = (
+    _make_geforce("RTX 3060 Ti", 7.5, 448e9, 25e9, Chip(8, 6, 38, 1.665, 4)),
+    _make_geforce("RTX 3070", 7.5, 448e9, 25e9, Chip(8, 6, 46, 1.725, 4)),
+    _make_geforce("RTX 3070 Ti", 7.5, 608e9, 25e9, Chip(8, 6, 48, 1.77, 4)),
+    _make_geforce("RTX 4060", 7.5, 272e9, 12.5e9, Chip(8, 9, 24, 2.46, 24)),
+    _make_geforce("RTX 5060", 7.5, 448e9, 25e9, Chip(12, 0, 30, 2.497, 32)),
+    _make_geforce("RTX 3080", 9.6, 760e9, 25e9, Chip(8, 6, 68, 1.71, 5)),
     _make_geforce("RTX 3060", 11.5, 360e9, 25e9, Chip(8, 6, 28, 1.777, 3)),
     _make_geforce("RTX 3080 Ti", 11.5, 912e9, 25e9, Chip(8, 6, 80, 1.665, 6)),
     _make_geforce("RTX 4070", 11.5, 504e9, 25e9, Chip(8, 9, 46, 2.475, 36)),
@@ -100,6 +106,7 @@ _SMALL_CARDS = (
     _make_geforce("RTX 5060 Ti", 15.4, 448e9, 25e9, Chip(12, 0, 36, 2.572, 32)),
     _make_geforce("RTX 5070 Ti", 15.4, 896e9, 50e9, Chip(12, 0, 70, 2.452, 48)),
     _make_geforce("RTX 5080", 15.4, 960e9, 50e9, Chip(12, 0, 84, 2.617, 64)),
+    _make_geforce("RTX 3090 Ti", 23.5, 1008e9, 25e9, Chip(8, 6, 84, 1.86, 6)),
 )
 PRODUCT_TYPES = ("bf16", "tf32", "fp32", "fp64")
 _HOPPER = (989, 494.5, 67, 67), Chip(9, 0, 132, 1.98, 50)
@@ -130,7 +137,7 @@ ACCELERATORS = {
     "rtx5090": Accelerator(
         "RTX 5090", 31.3, 1792e9, 50e9, (210, 105, 105, 1.6), Chip(12, 0, 170, 2.41, 96)
     ),
-    **{card.kind.lower().replace(" ", ""): card for card in _SMALL_CARDS},
+    **{card.kind.lower().replace(" ", ""): card for card in _GEFORCE_CARDS},
 }
 # The share of a GPU's memory that Diamond's commands take. The last tenth is left to
 # CUDA and NCCL, which allocate outside of JAX's pool.

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 import diamond
 from diamond.dsl.diagnostics.wording import format_bytes
@@ -18,6 +19,7 @@ from diamond.runtime.cli.tuning.homes import format_machines, parse_homes
 from diamond.runtime.cli.tuning.length import Conversations, Length, choose_context
 from diamond.runtime.cli.tuning.model import BaseModel
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.hub.chats.template import PLAIN
 from diamond.runtime.hub.pretrained.shards import find_hub_shards
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.model_folders import split_weights, write_chat_model
@@ -66,6 +68,7 @@ def test_a_name_gives_a_pinned_pipeline_that_takes_what_explain_says(call, hub):
     assert (train.pretrained, train.adapt.base) == (str(model), None)
     assert train.steps == Epochs(3)
     assert "site 1 fits on rtx4060ti: 1 block" in out and "to fit" not in out
+    assert "NF4" not in out
     assert f"diamondc serve {FILE} --listen 0.0.0.0:8443 --site 0" in out
     size = max(path.stat().st_size for path in Path("tiny").glob("*.safetensors"))
     assert f"downloads up to {format_bytes(size)}" in out
@@ -224,7 +227,7 @@ def test_no_file_is_overwritten(call, name):
     ids=["few", "outlier", "many", "cpu", "long"],
 )
 def test_rows_follow_the_conversations(lengths, is_on_cpu, expected):
-    chats = Conversations(Path(), "", np.array(lengths), False, False)
+    chats = Conversations(Path(), "", np.array(lengths), None, False)
     model = BaseModel(
         path=Path(),
         folder="",
@@ -259,3 +262,61 @@ def test_cpus_are_measured_and_do_not_mix_with_cards(call):
     assert load_machines("cpu,20,100", "CPU,5,50").device == "measured"
     code, _, err = new(call, "wide", "l4,20,100", "cpu,20,100")
     assert code == 2 and "only a CPU" in err
+
+
+def test_a_sheet_a_page_and_adapters_give_a_scheme(call, hub):
+    write_chat_model(Path("tiny"))
+    hub.publish("owner/tiny", Path("tiny"))
+    config = json.loads(Path("tiny/config.json").read_text())
+    width = config["hidden_size"]
+    head = width // config["num_attention_heads"]
+    outputs = {"q": width, "v": head * config["num_key_value_heads"]}
+    tensors = {}
+    for index, (name, size) in enumerate(outputs.items()):
+        layer = f"base_model.model.model.layers.0.self_attn.{name}_proj"
+        tensors[f"{layer}.lora_A.weight"] = np.full((4, width), index + 1, np.float32)
+        tensors[f"{layer}.lora_B.weight"] = np.ones((size, 4), np.float32)
+    Path("old").mkdir()
+    save_file(tensors, "old/adapter_model.safetensors")
+    settings = {"peft_type": "LORA", "r": 4, "lora_alpha": 8}
+    Path("old/adapter_config.json").write_text(json.dumps(settings))
+    Path("old/chat_template.jinja").write_bytes(PLAIN)
+    Path("a.csv").write_text("Question; Answer\n" + "red;sky\n" * 40)
+    options = "--chats=a.csv", "--start=old", "--site=GeForce RTX 3080,20,0.001"
+    code, out, err = call("new", "crew", "--model=https://hf.co/owner/tiny", *options)
+    assert code == 0, err
+    scheme = diamond.load(FILE)
+    assert scheme.data.fields == ("Question", "Answer")
+    assert scheme.data.template == "start/chat_template.jinja"
+    lora = scheme.train.adapt
+    assert (lora.start, lora.rank, lora.alpha) == ("start", 8, 16)
+    assert "fits on rtx3080" in out and "NF4" in out
+
+
+@pytest.mark.parametrize(
+    ("record", "options", "advice"),
+    [
+        ({"text": "red"}, (), "`data corpus`"),
+        ({"prompt": "a", "chosen": "b"}, (), "add --fields prompt,chosen"),
+        ({"frage": "a", "antwort": "b"}, (), "--fields QUESTION,ANSWER"),
+        ({"frage": "a"}, ("--fields=frage,antwort",), "has the fields ['frage']"),
+        ({}, ("--chats=titled.csv",), "remove any title"),
+        ({}, ("--site=gtx1080,20,100",), "the card `gtx1080` is unknown"),
+        ({}, ("--site=gpu(memory = 1 GiB),20,100",), "argument `tflops`"),
+        ({}, ("--model=qwen3:32b",), "Ollama"),
+        ({}, ("--model=https://example.org/owner/tiny",), "OWNER/MODEL"),
+        ({}, ("--chats=owner/data",), "hf download owner/data --repo-type dataset"),
+        ({}, ("--start=tiny",), "adapter_model.safetensors does not exist"),
+        ({}, ("--start=owner/lora",), "hf download owner/lora"),
+    ],
+)
+def test_a_refusal_has_advice_that_the_command_takes(call, record, options, advice):
+    write_tokenizer(Path("tiny"))
+    config = build_config(Transformer(layers=1, vocabulary=512))
+    Path("tiny/config.json").write_text(json.dumps(config))
+    Path("a.jsonl").write_text(json.dumps(record))
+    Path("titled.csv").write_text("Our answers,\nquestion,answer\nred,sky\n")
+    usual = "--model=tiny", "--chats=a.jsonl", "--site=l4,20,100"
+    code, _, err = call("new", "crew", *usual, *options)
+    assert code and advice in err
+    assert not Path("crew").exists()

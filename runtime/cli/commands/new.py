@@ -72,8 +72,8 @@ address that they can reach."""
     "--model",
     metavar="MODEL",
     help="In place of a template, fine-tune this model: OWNER/MODEL[@REVISION] on the "
-    "Hugging Face Hub, a downloaded folder or its config.json, or a folder that "
-    "`diamondc import` has written inside the project.",
+    "Hugging Face Hub or the address of its page, a downloaded folder or its "
+    "config.json, or a folder that `diamondc import` has written inside the project.",
 )
 @click.option(
     "--site",
@@ -87,16 +87,31 @@ address that they can reach."""
 )
 @click.option(
     "--chats",
-    type=options.LocalPath(exists=True, dir_okay=False),
+    type=click.Path(dir_okay=False),
     metavar="FILE",
     help="The conversations that --model learns. They are copied into the project.",
+)
+@click.option(
+    "--fields",
+    metavar="QUESTION,ANSWER",
+    help="The columns or keys of --chats that have a question and its answer, or the "
+    "one that has a list of messages. Usual names are found without it.",
+)
+@click.option(
+    "--start",
+    type=options.LocalPath(file_okay=False),
+    metavar="FOLDER",
+    help="Go on from these adapters of --model, which `diamondc export --adapter` or "
+    "`peft` has written. They are copied into the project.",
 )
 def new(
     name: str,
     template: str,
     model: str | None,
     sites: tuple[str, ...],
-    chats: Path | None,
+    chats: str | None,
+    fields: str | None,
+    start: Path | None,
 ) -> None:
     """Write a new project, from a template or for fine-tuning a model.
 
@@ -114,17 +129,28 @@ def new(
     scheme_name = _derive_scheme_name(name)
     directory = to_local_path(name)
     row = TEMPLATES[template]
+    if (fields or start) and not chats:
+        raise click.UsageError("--fields and --start need --chats")
     if model or sites or chats:
         from diamond.runtime.cli.new_sites import is_on_hub, render_sites
         from diamond.runtime.cli.tuning.homes import list_cards, parse_homes
+        from diamond.runtime.cli.tuning.names import find_chats, parse_model
 
         if not model or not sites or template != "digits":
             raise click.UsageError(
                 "--model, --site and any --chats go together, without --template"
             )
         homes = parse_homes(sites)
+        model = parse_model(model)
         if chats or is_on_hub(model):
-            _write_tuning(directory / f"{scheme_name}.diamond", model, chats, homes)
+            _write_tuning(
+                directory / f"{scheme_name}.diamond",
+                model=model,
+                chats=find_chats(chats) if chats else None,
+                fields=tuple(map(str.strip, fields.split(","))) if fields else (),
+                start=start,
+                homes=homes,
+            )
             return
         files = render_sites(scheme_name, model, homes, directory)
         # Sites meet through a coordinator, as the actor engine's hosts do.
@@ -147,7 +173,12 @@ def new(
 
 
 def _write_tuning(
-    file: Path, model: str, chats: Path | None, homes: "tuple[Home, ...]"
+    file: Path,
+    model: str,
+    chats: Path | None,
+    fields: tuple[str, ...],
+    start: Path | None,
+    homes: "tuple[Home, ...]",
 ) -> None:
     """Writes a planned scheme, and prints its summary and the next commands."""
     from diamond.runtime.console.progress import Progress, ProgressLines
@@ -160,7 +191,9 @@ def _write_tuning(
         progress = ProgressBar(sys.stderr)
     with progress.show_activity("starting"), freeze_imports():
         from diamond.runtime.cli.tuning.project import write_project
-    summary, commands = write_project(file, model, chats, homes, progress)
+    summary, commands = write_project(
+        file, model, chats, homes, progress, fields=fields, start=start
+    )
     click.echo(f"wrote {click.format_filename(file)}\n\n{summary}\n\nNext:")
     for command in commands:
         click.echo(f"  {command}")

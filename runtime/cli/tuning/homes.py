@@ -23,7 +23,7 @@ _FORM = (
     '"gpu(memory = 9.6 GiB, tflops = 60, bandwidth = 760 GB/s)". Join two cards of one '
     "machine with +"
 )
-_CARD = r"[\w ]+(\([\w ,./=]*\) *)?"
+_CARD = r"[\w -]+(\([\w ,./=]*\) *)?"
 _HOME = re.compile(
     rf"(?P<cards>{_CARD}(\+{_CARD})*),(?P<up>[\w ./]+),(?P<down>[\w ./]+)"
     r"(,(?P<latency>[\w .]+))?"
@@ -76,11 +76,10 @@ def _parse_home(text: str) -> Home:
     match = _HOME.fullmatch(text)
     if match is None:
         raise SetupError(f"--site {text!r} describes no site: {_FORM}")
-    # Cards are sold under names such as "RTX 4090".
-    cards = tuple(
-        card.strip() if "(" in card else card.lower().replace(" ", "")
-        for card in match["cards"].split("+")
-    )
+    cards = tuple(map(_parse_card, match["cards"].split("+")))
+    for card in cards:
+        if "(" not in card and card not in (*ACCELERATORS, CPU):
+            raise SetupError(f"--site {text!r}: the card `{card}` is unknown: {_FORM}")
     up = _add_unit(match["up"], "Mbit/s")
     down = _add_unit(match["down"], "Mbit/s")
     latency = _add_unit(match["latency"] or "30", "ms")
@@ -91,9 +90,22 @@ def _parse_home(text: str) -> Home:
             f"mesh {{ site = {len(cards)} }}; replicas over site {{ }}"
         )
     except SchemeError as error:
-        message = error.diagnostics[0].message
+        message = next(x.message for x in error.diagnostics if x.severity == "error")
         raise SetupError(f"--site {text!r}: {message}: {_FORM}") from None
     return Home(cards, find_slowest_rates(scheme.hardware[0]))
+
+
+def _parse_card(text: str) -> str:
+    """Returns a card as a scheme writes it.
+
+    Example:
+        >>> _parse_card("NVIDIA GeForce RTX 4060 Ti"), _parse_card("3090")
+        ('rtx4060ti', 'rtx3090')
+    """
+    if "(" in text:
+        return text.strip()
+    name = re.sub(r"nvidia|geforce|[ _-]", "", text.lower())
+    return f"rtx{name}" if f"rtx{name}" in ACCELERATORS else name
 
 
 def _add_unit(figure: str, unit: str) -> str:

@@ -11,6 +11,7 @@ from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import Rotated
 from diamond.runtime.cli.new_templates import read_template
+from diamond.runtime.cli.tuning.adapters import Adapters
 from diamond.runtime.cli.tuning.homes import (
     Home,
     choose_precision,
@@ -39,6 +40,7 @@ class Job:
         quantizes: Whether the frozen weights are rounded to NF4.
         pipeline: The strategy over the sites, if there are several.
         codec: The codec in `pipeline`, if it has one.
+        adapters: Those from which the run starts, if any.
     """
 
     file: Path
@@ -49,6 +51,7 @@ class Job:
     quantizes: bool = False
     pipeline: str = "auto"
     codec: Rotated | None = None
+    adapters: Adapters | None = None
 
     @property
     def num_sites(self) -> int:
@@ -67,8 +70,10 @@ class Job:
             model = f"model imported {{ folder = {folder}{source} }}"
             pretrained = ""
         data = [f"files = {_quote(self.chats.pattern)}", f"batch = {length.batch}"]
-        if self.chats.lacks_template:
-            data.append("template = plain")
+        if self.chats.fields:
+            data.append(f"fields = [{', '.join(map(_quote, self.chats.fields))}]")
+        if name := self.chats.template:
+            data.append(f"template = {name if name == 'plain' else _quote(name)}")
         if self.chats.drops_invalid:
             data.append("invalid = drop")
         # One more evaluation precedes the first step.
@@ -79,7 +84,7 @@ class Job:
             model=model,
             data="; ".join(data),
             pretrained=pretrained,
-            lora="rank = 16, base = nf4" if self.quantizes else "rank = 16",
+            lora=self._format_lora(),
             epochs=format_count(length.epochs, "epoch"),
             evaluate=period,
             archive=min(2 * period, length.steps),
@@ -90,6 +95,20 @@ class Job:
             ),
         )
         return Source(str(self.file), format_text(Source(str(self.file), text)))
+
+    def _format_lora(self) -> str:
+        arguments = ["rank = 16"]
+        if adapters := self.adapters:
+            arguments = [
+                f"rank = {adapters.rank}",
+                f"alpha = {adapters.alpha:g}",
+                f"start = {_quote(adapters.folder)}",
+            ]
+            if adapters.tokens:
+                arguments.append(f"tokens = {list(adapters.tokens)}")
+        if self.quantizes:
+            arguments.append("base = nf4")
+        return ", ".join(arguments)
 
 
 def _quote(text: str) -> str:

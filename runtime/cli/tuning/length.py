@@ -6,7 +6,9 @@ three epochs.
 """
 
 import glob
+import itertools
 import math
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,12 +18,13 @@ from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.runtime.cli.new_sites import CONTEXT, ROWS_PER_SITE
 from diamond.runtime.cli.tuning.model import BaseModel
 from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.readers.records import iter_records
+from diamond.runtime.data.readers.records import CSV_SUFFIXES, get_suffix, iter_records
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.dataset import open_chats, read_model_files
-from diamond.runtime.hub.chats.files import Reading
-from diamond.runtime.hub.chats.template import JSON_ERRORS, read_settings
+from diamond.runtime.hub.chats.fields import guess_pair, guess_preferred, is_plain_text
+from diamond.runtime.hub.chats.files import Reading, find_layout
+from diamond.runtime.hub.chats.template import JSON_ERRORS, TEMPLATE, read_settings
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.system.notes import NoteFn, as_warning
 
@@ -31,6 +34,7 @@ EPOCH_STEPS = 40  # Rows and batches grow only while an epoch keeps so many step
 ENOUGH_STEPS = 500  # The data is repeated only to get nearer to so many steps.
 MAX_EPOCHS = 3
 MAX_UNUSABLE_SHARE = 0.1  # More conversations than this are not left out unasked.
+NUM_SAMPLED = 100  # So many records are searched for the names of the fields.
 
 
 @dataclass(frozen=True)
@@ -41,15 +45,17 @@ class Conversations:
         project: The folder of the scheme.
         pattern: The value of `files`.
         lengths: The tokens of each conversation, up to the model's longest row.
-        lacks_template: Whether the model has no chat template.
+        template: The value of `template`, or None for the model's own.
         drops_invalid: Whether some conversations cannot be used.
+        fields: The value of `fields`, which is empty for a usual layout.
     """
 
     project: Path
     pattern: str
     lengths: Integers
-    lacks_template: bool
+    template: str | None
     drops_invalid: bool
+    fields: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -72,18 +78,25 @@ class Length:
 
 
 def read_conversations(
-    project: Path, name: str, model: BaseModel, note: NoteFn
+    project: Path,
+    name: str,
+    model: BaseModel,
+    note: NoteFn,
+    *,
+    fields: tuple[str, ...] = (),
+    start: str | None = None,
 ) -> Conversations:
-    """Tokenizes a file of the project, or raises `DataError`."""
+    """Tokenizes a file of the project, or raises `DataError`.
+
+    `start` is the project's folder with the adapters that the run starts from, if any.
+    """
     pattern = glob.escape(name)
+    fields = _choose_fields(project / name, fields)
     base = str(model.path.absolute())
     files = read_model_files(Chats(files=pattern), project, None, base)
-    with as_data_error("the settings of the tokenizer are corrupt", JSON_ERRORS):
-        templates, _ = read_settings(files)
-    lacks_template = not all(templates)
-    if lacks_template:
-        plain = Chats(files=pattern, template="plain")
-        files = read_model_files(plain, project, None, base)
+    if template := _choose_template(files, project, start):
+        config = Chats(files=pattern, template=template)
+        files = read_model_files(config, project, None, base)
 
     def note_progress(text: str) -> None:
         # Warnings depend on the length of a row, and so wait until that is settled.
@@ -91,11 +104,11 @@ def read_conversations(
             note(text)
 
     def read(*, drops_invalid: bool) -> Conversations:
-        reading = Reading(drops_invalid=drops_invalid)
+        reading = Reading(fields=fields, drops_invalid=drops_invalid)
         encoder = ChatEncoder(files, model.max_context, reading)
         tokens = ChatTokens([project / name], encoder, project, note_progress)
         lengths = tokens.lengths[tokens.lasts]
-        return Conversations(project, pattern, lengths, lacks_template, drops_invalid)
+        return Conversations(project, pattern, lengths, template, drops_invalid, fields)
 
     try:
         return read(drops_invalid=False)
@@ -109,6 +122,58 @@ def read_conversations(
                 f"or remove them; the first is {error}"
             ) from None
         return chats
+
+
+def _choose_template(
+    files: dict[str, bytes], project: Path, start: str | None
+) -> str | None:
+    """Returns the value of `template`, or None if the model's `files` suffice."""
+    with as_data_error("the settings of the tokenizer are corrupt", JSON_ERRORS):
+        templates, _ = read_settings(files)
+        # Adapters answer well only under the template that they were tuned with.
+        if start and (path := project / start / TEMPLATE).is_file():
+            (tuned, _), _ = read_settings({TEMPLATE: path.read_bytes()})
+            if tuned != templates[0]:
+                return f"{start}/{TEMPLATE}"
+    return None if all(templates) else "plain"
+
+
+def _choose_fields(path: Path, given: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns a file's `fields`, or raises a `DataError` that names `--fields`."""
+    sample = itertools.islice(iter_records(path), NUM_SAMPLED)
+    records = [
+        {key: x for key, x in record.items() if x is not None}
+        for _, record in sample
+        if isinstance(record, dict)
+    ]
+    names = list(dict.fromkeys(key for record in records for key in record))
+    found = f"{path.name} has the fields {names!r:.200}"
+    if given:
+        if len(set(given).intersection(names)) < len(given):
+            raise DataError(f"{found}: name some of these in --fields, each once")
+        return given
+    if not records or any(find_layout(record) for record in records):
+        return ()
+    if preferred := guess_preferred(records[0]):
+        raise DataError(
+            f"{found}, but Diamond does not learn from preferences: to learn only the "
+            f"better answers, add --fields {shlex.quote(','.join(preferred))}"
+        )
+    if pair := guess_pair(dict.fromkeys(names)):
+        return pair
+    if is_plain_text(records[0]):
+        raise DataError(
+            f"{path.name} has plain texts and no conversations: give a file with "
+            "questions and answers, or train on the texts with `data corpus` "
+            "(docs/guides/corpora.md)"
+        )
+    advice = (
+        "name those of the question and of the answer, as in --fields QUESTION,ANSWER, "
+        "or the one that has a list of messages"
+    )
+    if get_suffix(path) in CSV_SUFFIXES:
+        advice += "; the first line must name the columns, so remove any title above it"
+    raise DataError(f"{found}: {advice}")
 
 
 def choose_context(
@@ -134,8 +199,9 @@ def choose_length(
     config = Chats(
         files=chats.pattern,
         batch=1,
+        fields=chats.fields,
         pack=model.packs,
-        template="plain" if chats.lacks_template else None,
+        template=chats.template,
         invalid="drop" if chats.drops_invalid else "refuse",
     )
     # Of a model, only the length of its rows and whether it packs them matter here.

@@ -154,7 +154,7 @@ def _describe_download(
     is_wide = "float32" in (config.get("dtype"), config.get("torch_dtype"))
     return BaseModel(
         path=path,
-        folder=_find_free_name(project),
+        folder=find_free_name(project, "base"),
         hub=hub,
         num_parameters=num_bytes / (4 if is_wide else WEIGHT_BYTES[stored]),
         format=stored,
@@ -177,16 +177,17 @@ def _link_folder(path: Path, project: Path, undo: contextlib.ExitStack) -> str:
     inside = Path(os.path.relpath(path, project))
     if ".." not in inside.parts:
         return inside.as_posix()
-    link = project / _find_free_name(project)
+    link = project / find_free_name(project, "base")
     link.symlink_to(path.resolve())
     undo.callback(link.unlink)
     return link.name
 
 
-def _find_free_name(project: Path) -> str:
-    name = "base"
+def find_free_name(project: Path, stem: str) -> str:
+    """Returns `stem`, with a number if the project has something of that name."""
+    name = stem
     number = 1
     while os.path.lexists(project / name):
         number += 1
-        name = f"base{number}"
+        name = f"{stem}{number}"
     return name

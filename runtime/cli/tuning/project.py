@@ -13,6 +13,7 @@ from pathlib import Path
 import jax
 
 from diamond.runtime.cli.new_templates import TEMPLATES
+from diamond.runtime.cli.tuning.adapters import place_adapters
 from diamond.runtime.cli.tuning.fit import fit_job
 from diamond.runtime.cli.tuning.homes import CPU, Home, list_cards
 from diamond.runtime.cli.tuning.job import Job
@@ -36,6 +37,9 @@ def write_project(
     chats_file: Path | None,
     homes: tuple[Home, ...],
     progress: Progress,
+    *,
+    fields: tuple[str, ...] = (),
+    start: Path | None = None,
 ) -> tuple[str, list[str]]:
     """Writes the scheme `file`, and returns its summary and the next commands.
 
@@ -56,13 +60,25 @@ def write_project(
                 undo.callback(shutil.rmtree, folder, ignore_errors=True)
         with progress.show_activity("reading the model's small files"):
             model = open_model(model_name, project, undo, note)
+            adapters = (
+                place_adapters(start, model, project, undo, note) if start else None
+            )
         with progress.show_activity("reading the conversations"):
             name = _place_chats(chats_file, project, undo, note)
-            chats = read_conversations(project, name, model, note)
+            chats = read_conversations(
+                project,
+                name,
+                model,
+                note,
+                fields=fields,
+                start=adapters.folder if adapters else None,
+            )
             context = choose_context(chats, model, len(cards), is_on_cpu=CPU in cards)
             length = choose_length(chats, model, context, len(cards), note)
         with progress.show_activity("planning"):
-            fit = fit_job(Job(file, model, chats, homes, length), note)
+            fit = fit_job(
+                Job(file, model, chats, homes, length, adapters=adapters), note
+            )
         with file.open("x", encoding="utf-8") as stream:
             undo.callback(file.unlink)
             stream.write(fit.job.render().text)

@@ -75,8 +75,14 @@ def _iter_changes(job: Job, wanted_context: int) -> Iterator[str]:
             f"to fit, the rows were shortened from {wanted_context:,} tokens, and are "
             f"too short for {format_count(num_cut, 'conversation')}"
         )
-    if job.chats.lacks_template:
+    if fields := job.chats.fields:
+        yield f"the conversations are read from the fields {list(fields)!r}"
+    if adapters := job.adapters:
+        yield f"the adapters start from `{adapters.folder}`, with rank {adapters.rank}"
+    if job.chats.template == "plain":
         yield "the model has no chat template, and learns `template = plain`"
+    elif job.chats.template:
+        yield f"the adapters keep their chat template, `{job.chats.template}`"
     if job.chats.drops_invalid:
         yield "the invalid conversations named above are left out (`invalid = drop`)"
 
@@ -149,6 +155,11 @@ def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
             f"before that, a machine downloads up to {format_bytes(max(sizes))} of "
             f"weights, in {format_seconds(seconds)}"
         )
+        if job.model.format is None and (job.quantizes or seconds > whole.run.seconds):
+            yield (
+                "  a repository of this model in bitsandbytes' NF4, often named "
+                "*-bnb-4bit, has about a third of those bytes, and works as --model"
+            )
     elif len(job.homes) > 1:
         size = format_bytes(whole.start_bytes)
         yield f"a site needs a copy of its stage's weights, up to about {size}"

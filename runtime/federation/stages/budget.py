@@ -95,6 +95,12 @@ class EvaluationBudget:
                 "examples; a new run evaluates all if `held_out` is not the default"
             )
         sent = self.count_uploads()
+        steps = range(1, self.job.session.scheme.train.steps)
+        # A short run that evaluates one microbatch, only at its ends, cannot send less.
+        if not (
+            sent.parameters or count > sent.rows or any(map(self.is_evaluated, steps))
+        ):
+            return
         size = sent.parameters + -(-count // sent.rows) * sent.microbatch
         if (share := size / (size + sent.training)) > MAX_SHARE:
             text = f"evaluations send {format_bytes(size)}, or {share:.1%} of all bytes"

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.data.readers.records import iter_records
 from diamond.runtime.failures import DataError
+from diamond.runtime.hub.chats.fields import guess_pair, guess_preferred, is_plain_text
 from diamond.runtime.hub.chats.sandbox import REASONING
 
 ROLES = {role: role for role in ("system", "developer", "user", "assistant", "tool")}
@@ -191,20 +192,33 @@ def _parse_chat(place: str, record: Any, reading: Reading) -> Chat:
     return Chat(place, parsed, tools, answers, variables, unread, tuple(others))
 
 
+def find_layout(record: dict[str, Any], names: tuple[str, ...] = ()) -> tuple[str, ...]:
+    """Returns the `names`, or else a usual layout, if a record has them, or ()."""
+    for layout in [names] if names else [*((key,) for key in LISTS), *PAIRS]:
+        # Of a question in several parts, only the first part is required.
+        if layout[0] in record and layout[-1] in record:
+            return layout
+    return ()
+
+
+def _advise_fields(record: dict[str, Any]) -> str:
+    if is_plain_text(record):
+        return "train on plain texts with `data corpus`"
+    names = guess_preferred(record) or guess_pair(record) or ("question", "answer")
+    words = (name if name.isidentifier() else json.dumps(name) for name in names)
+    return f"name others, as in `fields = [{', '.join(words)}]`"
+
+
 def _pop_turns(rest: dict[str, Any], reading: Reading) -> tuple[list[Any], Any]:
     """Removes a record's messages, and returns those of the prompt and the others."""
     names = reading.fields
-    for layout in [names] if names else [*((key,) for key in LISTS), *PAIRS]:
-        # Of a question in several parts, only the first part is required.
-        if layout[0] in rest and layout[-1] in rest:
-            break
-    else:
+    if not (layout := find_layout(rest, names)):
         expected = " and ".join(f"`{x}`" for x in dict.fromkeys(names[:1] + names[-1:]))
         expected = expected or (
             "`messages`, `conversations`, `prompt` and `completion`, or `instruction` "
             "and `output`"
         )
-        advice = "" if names else ": name others, as in `fields = [question, answer]`"
+        advice = "" if names else f": {_advise_fields(rest)}"
         found = f"{[*rest]!a:.80}"
         raise ValueError(f"expected an object with {expected}, but got {found}{advice}")
     if len(layout) == 1:

@@ -127,6 +127,17 @@ class _Matrix(NamedTuple):
         return b.reshape(-1, rank)
 
 
+def count_needed_rank(model: Transformer, factors: Mapping[str, Factors]) -> int:
+    """Returns the least `rank` of `lora` at which a built-in model holds `factors`."""
+    needed = 0
+    for mapping in map_params(model):
+        for part in mapping.split_experts() if mapping.num_experts else [mapping]:
+            updates = [factors.get(x.removesuffix(".weight")) for x in part.hf_names]
+            matrix = _Matrix(num_inputs=0, num_outputs=0, updates=updates)
+            needed = max(needed, *(ranks.stop for ranks in matrix.place_ranks()))
+    return needed
+
+
 class _Conversion:
     """Converts a folder for `peft`. The arguments are those of `start_adapters`."""
 

@@ -63,7 +63,7 @@ from diamond.runtime.weights.quantize import pack_lazily
 from diamond.runtime.weights.safetensors import Tensors
 
 TOKENIZER = "tokenizer.json"
-_KEEP_ADVICE = "to avoid that at 16 bits a value, write `base = bf16`"
+_KEEP_ADVICE = "only `base = bf16` in `lora` avoids it, at 16 bits for every layer"
 # This is `start_adapters`, with all arguments but the last two.
 AdapterStart = Callable[[Mapping[str, Slot], Weights], Weights]
 
@@ -291,7 +291,9 @@ def _replace_initial_values(
                 rounded.append(name)
     if rounded and any(x - {"floats"} for x in formats.values()):
         fact = f"`lora` rounds {format_names(rounded, 3)}, which `{source}` stores"
-        note(as_warning(f"{fact} in another form than `base`: {_KEEP_ADVICE}"))
+        has_floats = all("floats" in formats[name] for name in rounded)
+        form = "at least partly in floats" if has_floats else "in another format"
+        note(as_warning(f"{fact} {form}: {_KEEP_ADVICE}"))
     slots |= {name: all_slots[name] for name in adapters}
     task = fill_slots(task, slots, tensors | adapters, note)
     return add_rounding_check(task, slots, floats, source=source, note=note)

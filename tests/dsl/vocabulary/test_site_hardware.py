@@ -104,7 +104,13 @@ def test_python_checks_the_names_in_a_list():
 
 @pytest.mark.parametrize(
     ("name", "published"),
-    [("rtx3060", 12.74), ("rtx4080", 48.74), ("rtx5070ti", 43.94)],
+    [
+        ("rtx3060", 12.74),
+        ("rtx3080", 29.77),
+        ("rtx4060", 15.11),
+        ("rtx4080", 48.74),
+        ("rtx5070ti", 43.94),
+    ],
 )
 def test_a_chip_implies_the_published_peak_in_fp32(name, published):
     assert ACCELERATORS[name].tflops[2] == pytest.approx(published, abs=0.01)

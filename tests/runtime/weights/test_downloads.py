@@ -279,7 +279,7 @@ def test_a_run_holds_exactly_the_stored_values(tmp_path, adapt, download) -> Non
     ("lora", "download", "rounded"),
     [
         ("lora(base = int8)", {}, "`blocks.0.attention"),
-        ("lora", {"skips": ("head", UP)}, "`blocks.1.mlp.up.kernel`,"),
+        ("lora", {"skips": ("head", UP)}, "`blocks.1.mlp.up.kernel`,.* in floats"),
         ("lora", {"draw": partial(draw_nf4, block=8)}, "`blocks.0.attention"),
     ],
 )

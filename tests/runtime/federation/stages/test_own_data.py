@@ -187,6 +187,13 @@ def test_only_a_new_run_with_the_default_evaluates_fewer_examples(tmp_path):
         assert "% of all bytes" in warning and "smaller `held_out`" in warning
 
 
+def test_a_short_run_is_not_warned_of_the_least_evaluation(tmp_path):
+    text = write_default(tmp_path, steps=2)
+    own = read(text, tmp_path)
+    [note] = plan(text, own.description, own.data).budget.describe()
+    assert "evaluates 4 of" in note
+
+
 @pytest.mark.slow
 def test_a_run_sends_the_planned_bytes_and_keeps_its_examples(tmp_path, monkeypatch):
     def count_and_send(link, message):
