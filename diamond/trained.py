@@ -15,7 +15,6 @@ from flax import nnx
 from diamond.compiler.compat import suspend_user_mesh
 from diamond.runtime.assembly.homes import open_to_read
 from diamond.runtime.devices import keep_precision
-from diamond.runtime.inference.decoders import Sampling
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import answer_messages, sample_text
@@ -172,17 +171,22 @@ def tabulate(out: str | Path, table: str | None = None) -> list[dict[str, Any]]:
 def sample(
     out: str | Path,
     prompt: str | Sequence[Mapping[str, str]] = "\n",
-    tokens: int = 200,
+    tokens: int | None = None,
     *,
-    temperature: float = 1.0,
+    temperature: float | None = None,
     seed: int = 0,
-    top_p: float = 1.0,
+    top_p: float | None = None,
     chat: bool = False,
     adapter: bool = True,
+    top_k: int | None = None,
 ) -> str:
     """Generates text with a run's language model, or has it answer in a chat.
 
     If this machine serves the run to the stages of a pipeline, those compute the text.
+
+    In a chat, `temperature`, `top_p` and `top_k` default to what the model's
+    `generation_config.json` asks, or else to 0.8, 0.9 and 40. For a plain text, the
+    temperature defaults to 1, and the other two to no limit.
 
     Without `pretrained` weights, the model attends to at most `context` tokens, as in
     training.
@@ -195,13 +199,14 @@ def sample(
         out: The run directory of a `transformer` or an imported language model.
         prompt: The text to continue. It may also be a conversation to answer, as a list
             of messages like `{"role": "user", "content": "Hi"}`.
-        tokens: Number of tokens to generate. Tokens are bytes unless the data has a
-            `tokenizer`.
+        tokens: The most tokens to generate, by default 200, or 2,048 in a chat. Tokens
+            are bytes unless the data has a `tokenizer`.
         temperature: Softmax temperature. 0 selects greedy decoding.
         seed: Random seed for sampling.
         top_p: Draws among the fewest tokens that have this probability together.
         chat: Whether a text as `prompt` is a user's message, to be answered.
         adapter: If false, LoRA's adapters are left out, for a comparison.
+        top_k: Draws among this many of the likeliest tokens. 0 means all.
 
     Returns:
         The prompt followed by the generated text, or in a chat only the answer.
@@ -223,16 +228,13 @@ def sample(
     out = open_to_read(out)
     if chat and isinstance(prompt, str):
         prompt = [{"role": "user", "content": prompt}]
+    options: dict[str, Any] = {
+        "uses_adapters": adapter,
+        "temperature": temperature,
+        "seed": seed,
+        "top_p": top_p,
+        "top_k": top_k,
+    }
     if not isinstance(prompt, str):
-        sampling = Sampling(temperature=temperature, seed=seed, top_p=top_p)
-        return answer_messages(out, prompt, tokens, sampling, uses_adapters=adapter)
-    chunks = sample_text(
-        out,
-        prompt,
-        tokens,
-        uses_adapters=adapter,
-        temperature=temperature,
-        seed=seed,
-        top_p=top_p,
-    )
-    return "".join(chunks)
+        return answer_messages(out, prompt, tokens, **options)
+    return "".join(sample_text(out, prompt, tokens, **options))

@@ -17,6 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from numbers import Integral
 from typing import Any, NamedTuple
 
 import jax
@@ -53,12 +54,15 @@ class Sampling(NamedTuple):
     temperature: float = 1.0
     seed: int = 0
     top_p: float = 1.0
+    top_k: int = 0
 
     def draw(self, logits: Any, position: int) -> int:
         """Returns the token that follows `position`."""
         if self.temperature == 0:
             return int(logits.argmax())
         logits = logits / self.temperature
+        if 0 < self.top_k < len(logits):
+            logits[logits < np.partition(logits, -self.top_k)[-self.top_k]] = -np.inf
         if self.top_p < 1:
             order = np.argsort(-logits)
             mass = np.cumsum(np.exp(logits[order] - logits.max()), dtype=np.float64)
@@ -444,6 +448,8 @@ def sample_tokens(
         raise ValueError("a prompt needs at least one token")
     if not 0 < sampling.top_p <= 1:
         raise ValueError(f"`top_p` must be above 0 and at most 1, not {sampling.top_p}")
+    if not (isinstance(sampling.top_k, Integral) and sampling.top_k >= 0):
+        raise ValueError(f"`top_k` must be a count or 0, not {sampling.top_k!r}")
     if length > (decoder.num_positions or length):
         raise ValueError(
             f"the model supports {decoder.num_positions} positions, but the prompt and "

@@ -40,6 +40,7 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
 )
 from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import served
+from diamond.runtime.inference.chat_sampling import read_chat_sampling
 from diamond.runtime.inference.decoders import (
     CachedDecoder,
     Decoder,
@@ -58,6 +59,10 @@ INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
 # If the sites cannot answer, no more than this is downloaded to answer without them. A
 # larger base takes hours, and was divided among the sites because it fits no machine.
 MAX_UNASKED_BYTES = 4 * 2**30
+# These are the default limits of a text and of an answer. A text may never end, whereas
+# an answer ends by itself, and may begin with long reasoning.
+TEXT_TOKENS = 200
+ANSWER_TOKENS = 2048
 
 
 class _TextFormat(NamedTuple):
@@ -71,7 +76,7 @@ class _TextFormat(NamedTuple):
 def sample_text(
     run_dir: Path,
     prompt: str,
-    num_tokens: int,
+    num_tokens: int | None,
     note: LogFn = no_log,
     *,
     uses_adapters: bool = True,
@@ -89,7 +94,8 @@ def sample_text(
     tokenizer, end_tokens, _ = text_format
     rules = find_rules(RunDirectory(run.directory).find_old_format())
     prompt_ids = tokenizer.encode(prompt, begins=not rules.omits_first_tokens)
-    settings = Sampling(**sampling)
+    settings = Sampling(**_drop_unset(sampling))
+    num_tokens = TEXT_TOKENS if num_tokens is None else num_tokens
     tokens = sample_tokens(
         decoder, prompt_ids, num_tokens, settings, tokenizer.vocab_size
     )
@@ -108,10 +114,10 @@ def sample_text(
 def answer_messages(
     run_dir: Path,
     messages: Sequence[Mapping[str, str]],
-    num_tokens: int,
-    sampling: Sampling,
+    num_tokens: int | None,
     *,
     uses_adapters: bool,
+    **options: Any,
 ) -> str:
     """Returns the answer to the last of a conversation's messages, or raises.
 
@@ -135,6 +141,7 @@ def answer_messages(
         run_dir, system, no_log, turns=turns, uses_adapters=uses_adapters
     )
     with contextlib.closing(conversation):
+        sampling = conversation.choose_sampling(**options)
         pieces = conversation.answer(question, num_tokens, sampling)
         return "".join(pieces).removesuffix("\n")
 
@@ -160,6 +167,7 @@ class Conversation:
         self._template, self._note = ChatTemplate(files), note
         self._system = [] if system is None else [{"role": "system", "content": system}]
         self._turns = list(turns)
+        self._files = files
         own = {TOKENIZER: self._tokenizer.definition}
         if (end := find_turn_end(files | own, self._variables)) is not None:
             self._ends.append(end)
@@ -168,8 +176,20 @@ class Conversation:
         """Lets any sites that have answered go on with their training."""
         self._decoder.close()
 
-    def answer(self, text: str, num_tokens: int, sampling: Sampling) -> Iterator[str]:
+    def choose_sampling(self, seed: int, **options: Any) -> Sampling:
+        """Returns the model's settings, with those `options` that are not None."""
+        sampling = read_chat_sampling(self._files, self._note)
+        given = _drop_unset(options)
+        # If the model asks for greedy decoding, a `top_p` or `top_k` would do nothing.
+        if given and sampling.temperature == 0:
+            sampling = sampling._replace(temperature=1.0)
+        return sampling._replace(seed=seed, **given)
+
+    def answer(
+        self, text: str, num_tokens: int | None, sampling: Sampling
+    ) -> Iterator[str]:
         """Yields the pieces of the answer to a user's turn, and a final newline."""
+        num_tokens = ANSWER_TOKENS if num_tokens is None else num_tokens
         turns = [*self._turns, {"role": "user", "content": text}]
         limit, tokenizer = self._decoder.num_positions or sys.maxsize, self._tokenizer
         while True:
@@ -199,6 +219,10 @@ class Conversation:
         if len(list(drawn)) == count:
             cause = "--tokens" if count == num_tokens else "the model's last position"
             self._note(f"the answer is cut off by {cause}")
+
+
+def _drop_unset(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _open_model(

@@ -5,6 +5,7 @@ from the run directory and yields the text incrementally, so that it can be stre
 """
 
 import contextlib
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,9 @@ from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import Failure
 from diamond.runtime.storage.program_cache import open_cache
+
+# These are the control characters, except for the tab and the line break.
+_CONTROL = re.compile(r"[\0-\x08\v-\x1f\x7f-\x9f]")
 
 
 @click.command(
@@ -33,18 +37,15 @@ from diamond.runtime.storage.program_cache import open_cache
     "--tokens",
     "num_tokens",
     type=click.IntRange(min=1),
-    default=200,
-    show_default=True,
     metavar="N",
-    help="Maximum number of tokens to generate.",
+    help="Maximum number of tokens to generate; by default 200, or 2,048 in a chat.",
 )
 @click.option(
     "--temperature",
     type=click.FloatRange(min=0),
     metavar="T",
-    default=1.0,
-    show_default=True,
-    help="Softmax temperature; 0 selects greedy decoding.",
+    help="Softmax temperature; 0 selects greedy decoding. The default is 1, but in a "
+    "chat this, --top-p and --top-k default to the model's settings.",
 )
 @click.option(
     "--seed",
@@ -58,8 +59,13 @@ from diamond.runtime.storage.program_cache import open_cache
     "--top-p",
     type=click.FloatRange(0, 1, min_open=True),
     metavar="P",
-    default=1.0,
     help="Draw among the fewest tokens that have this probability together.",
+)
+@click.option(
+    "--top-k",
+    type=click.IntRange(min=0),
+    metavar="K",
+    help="Draw among this many of the likeliest tokens; 0 means all.",
 )
 @click.option("--chat", is_flag=True, help="Answer each line of stdin, or --prompt.")
 @click.option("--system", help="The system prompt of --chat.")
@@ -72,7 +78,7 @@ from diamond.runtime.storage.program_cache import open_cache
 def sample(
     run: Path,
     prompt: str | None,
-    num_tokens: int,
+    num_tokens: int | None,
     chat: bool,
     no_adapter: bool,
     **settings: Any,
@@ -98,7 +104,6 @@ def sample(
     if (system := settings.pop("system")) is not None and not chat:
         raise click.UsageError("--system needs --chat")
     # Deferred so that `diamondc --help` does not import JAX.
-    from diamond.runtime.inference.decoders import Sampling
     from diamond.runtime.inference.sample import Conversation, sample_text
 
     open_cache()
@@ -106,8 +111,8 @@ def sample(
         conversation = Conversation(
             run, system, print_note, uses_adapters=not no_adapter
         )
-        sampling = Sampling(**settings)
         with contextlib.closing(conversation):
+            sampling = conversation.choose_sampling(**settings)
             for turn in _read_turns() if prompt is None else [prompt]:
                 _print_stream(conversation.answer(turn, num_tokens, sampling))
         return
@@ -124,11 +129,18 @@ def _print_stream(chunks: Iterator[str]) -> None:
     has_begun = False
     try:
         for chunk in chunks:
-            click.echo(chunk, nl=False)
+            click.echo(_escape_for_terminal(chunk), nl=False)
             has_begun = True
     except Failure:
         click.echo(nl=has_begun)
         raise
+
+
+def _escape_for_terminal(text: str) -> str:
+    """Keeps a model's text from commanding a terminal, as to fill the clipboard."""
+    if not sys.stdout.isatty():
+        return text
+    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def _read_turns() -> Iterator[str]:

@@ -88,6 +88,12 @@ TO_SITE = index_kinds(Pause, Decode, Resume, Stay)
 def is_sampling(fields: Sequence[Any]) -> bool:
     """Returns whether some values are the fields of a usable `Sampling`."""
     match fields:
-        case [int() | float() as temperature, int(seed), int() | float() as top_p]:
-            return temperature >= 0 and abs(seed) < 2**63 and 0 < top_p <= 1
+        case [
+            int() | float() as temperature,
+            int(seed),
+            int() | float() as top_p,
+            int(top_k),
+        ]:
+            is_cut_sound = 0 < top_p <= 1 and 0 <= top_k < 2**63
+            return temperature >= 0 and abs(seed) < 2**63 and is_cut_sound
     return False

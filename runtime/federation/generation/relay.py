@@ -314,7 +314,10 @@ class TextRelay:
         elif max(request.ids) >= self.decoder.vocab_size:
             asker.tell({"error": "the prompt has a token that the model lacks"})
         elif not wire.is_sampling(request.sampling):
-            error = "the temperature must be at least 0, and the seed must fit 64 bits"
+            error = (
+                "the temperature must be at least 0, and the seed and `top_k` must fit "
+                "64 bits"
+            )
             asker.tell({"error": error})
         else:
             asker.failure = None

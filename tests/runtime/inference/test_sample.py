@@ -88,3 +88,12 @@ def test_the_cache_grows_and_follows_a_rewritten_past(settings, monkeypatch) -> 
 def test_top_p_keeps_the_fewest_tokens_that_reach_it(top_p, kept) -> None:
     logits, sampling = np.log([0.3, 0.2, 0.5]), decoders.Sampling(top_p=top_p)
     assert {sampling.draw(logits, position) for position in range(40)} == kept
+
+
+@pytest.mark.parametrize(
+    ("top_k", "top_p", "kept"), [(2, 1, {2, 0}), (2, 0.6, {2}), (4, 1, {0, 1, 2})]
+)
+def test_top_k_cuts_before_top_p_does(top_k, top_p, kept) -> None:
+    logits = np.log([0.3, 0.2, 0.5])
+    sampling = decoders.Sampling(top_p=top_p, top_k=top_k)
+    assert {sampling.draw(logits, position) for position in range(40)} == kept

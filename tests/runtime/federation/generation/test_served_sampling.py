@@ -124,7 +124,7 @@ def test_the_text_is_that_of_one_machine_and_training_keeps_its_bits(
         return [
             diamond.sample(run, LONG_PROMPT, 9, temperature=0),
             diamond.sample(run, "t", 33, temperature=0),
-            diamond.sample(run, "the", 21, seed=-3, top_p=0.9),
+            diamond.sample(run, "the", 21, seed=-3, top_p=0.9, top_k=9),
         ]
 
     asked = Group(tmp_path / "asked", write, monkeypatch)
