@@ -243,7 +243,8 @@ class Chats(Term):
     held_out: float | str = _held_out_arg(0.05, alternative="a file pattern")
     partition: Partition | None = _partition_arg()
     template: str | None = arg(
-        "a Jinja file, `plain` or `chatml`; by default, the model's chat template",
+        "a Jinja file, a `tokenizer_config.json`, `plain` or `chatml`; by default, the "
+        "model's chat template",
         default=None,
         allows_bare_name=True,
     )

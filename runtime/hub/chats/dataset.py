@@ -38,7 +38,16 @@ from diamond.runtime.data.patterns import drop_side_files
 from diamond.runtime.data.sampling import Integers, make_permutation, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.files import Reading
-from diamond.runtime.hub.chats.template import CHATML, FILES, FOR_TOOLS, PLAIN, TEMPLATE
+from diamond.runtime.hub.chats.template import (
+    CHATML,
+    FILES,
+    FOR_TOOLS,
+    JSON_ERRORS,
+    PLAIN,
+    SETTINGS,
+    TEMPLATE,
+    read_settings,
+)
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.hub.imported.folder import find_folder
 from diamond.runtime.storage.caches.seals import make_cache_key
@@ -158,7 +167,15 @@ def read_model_files(
 def _read_template(root: Path, name: str) -> bytes:
     if is_built_in_template(name, root):
         return PLAIN if name == "plain" else CHATML
-    return find_file(root, name).read_bytes()
+    path = find_file(root, name)
+    if Path(name).name not in SETTINGS:
+        return path.read_bytes()
+    # Many tools keep a template among the settings of the tokenizer.
+    with as_data_error(f"`{name}` is corrupt", JSON_ERRORS):
+        (source, _), _ = read_settings({Path(name).name: path.read_bytes()})
+    if not isinstance(source, str):
+        raise DataError(f"`{name}` has no `chat_template`: name a Jinja file")
+    return source.encode()
 
 
 def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:

@@ -8,5 +8,6 @@ that an export can include them. `digests.py` tells whether two copies of the we
 are equal, and `pins.py` remembers those of a run. `shards.py` says which files hold a
 parameter, and `omitted.py` completes a checkpoint that has only what was trained.
 `fetching.py` gets the files of a model that the scheme names as on the Hub.
-`rounding.py` notices weights whose tuning would not survive in few bits.
+`rounding.py` notices weights whose tuning would not survive in few bits, and
+`start_files.py` adapters that were tuned with another tokenizer or chat template.
 """

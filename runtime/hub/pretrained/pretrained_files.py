@@ -31,6 +31,7 @@ from diamond.runtime.hub.pretrained.hugging_face import (
 )
 from diamond.runtime.hub.pretrained.shards import open_download
 from diamond.runtime.hub.pretrained.start import TOKENIZER, list_absent
+from diamond.runtime.hub.pretrained.start_files import warn_of_other_start
 from diamond.runtime.system.notes import as_warning
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -50,7 +51,7 @@ def describe_pretrained(
     The entries hold the result of `encode_files`, and the path and digest of the
     weights. An export uses those to recognize the base model, and not to overwrite it.
     """
-    root, used = options.root, {}
+    root, used, found = options.root, {}, {}
     if isinstance(scheme.data, Chats) and not _lacks_own_files(scheme.data, options):
         # These modules need an extra.
         from diamond.runtime.hub.chats.dataset import read_model_files
@@ -65,6 +66,7 @@ def describe_pretrained(
         warn_of_untrained_end(scheme, options, found)
         used = {name: base64.b64encode(data).decode() for name, data in found.items()}
         tokenizer = found[TOKENIZER].decode()
+    warn_of_other_start(scheme, options, tokenizer, found)
     entries: dict[str, Any] = {}
     if download := open_download(scheme, root):
         entries[IMPORTED_KEY] = str(download.folder.resolve())
