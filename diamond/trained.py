@@ -55,7 +55,8 @@ def export(
             instead be a directory, in the format of `transformers` or timm. A `.csv`
             file gets the table of a model that learns by sums.
         adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
-            then written in the `peft` format, and a `.gguf` file is for llama.cpp.
+            then written in the `peft` format. A `.gguf` file is for llama.cpp, and gets
+            a Modelfile for Ollama beside it.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's
             trained parameters, regardless of how frozen ones are held. What an
             imported model copies from its download keeps its type by default.

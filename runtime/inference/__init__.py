@@ -8,10 +8,12 @@ jobs follows:
   inputs as in training, and `prediction_files.py` writes the outputs.
 * `sample.py` continues a text or a conversation, token by token (`decoders.py`).
   For a pipeline that is being served, `served.py` asks the sites instead.
+  `chat_sampling.py` reads how a model wants its tokens drawn.
 * `export.py` writes the weights for other libraries. `export_target.py` checks what it
   may overwrite, and `export_torch.py` adds what a PyTorch model needs. For an imported
   model, `export_published.py` restores the download's form, and `export_peft.py`
-  converts the adapters. `export_gguf.py` writes adapters for llama.cpp,
+  converts the adapters. `export_gguf.py` writes adapters for llama.cpp, and
+  `export_ollama.py` their Modelfile, with the template from `ollama_template.py`.
   `export_files.py` collects the tokenizer and the configs, and `original_base.py` reads
   the weights that a run has rounded.
 

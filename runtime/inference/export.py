@@ -186,7 +186,9 @@ def export_weights(
             _check_gguf(run, run_dir, to, warn)
             from diamond.runtime.inference.export_gguf import write_gguf_adapter
 
-            write_gguf_adapter(run, tensors, to, metadata=metadata, note=note)
+            write_gguf_adapter(
+                run, tensors, to, metadata=metadata, note=note, warn=warn
+            )
         elif is_file:
             export_target.check_file(to)
             write_tensors(to, _prepare(to, tensors, note), metadata)
@@ -285,12 +287,19 @@ def _write_adapter_directory(
     if get_folder(scheme.model):
         tensors, config = export_peft.convert_adapters(run, tensors)
         write_peft(to, lora, _prepare(to, tensors, note), config, notes, files)
-        note(export_peft.explain_loading(run, config, str(to)))
+        extras = {name: x for name, x in tensors.items() if ".lora_" not in name}
     else:
         factors, extras = export_peft.split_built_in(run, tensors)
         export_target.check_space(to, factors | extras)
         path = export_peft.find_pretrained(run)
         write_adapter(scheme, factors, to, path, notes, extras=extras, files=files)
+    if extras and is_text:
+        note(
+            "`peft` loads the trained tokens or whole layers in this folder, but vLLM "
+            "refuses them: for vLLM, export the merged model without `--adapter`"
+        )
+    if get_folder(scheme.model):
+        note(export_peft.explain_loading(run, config, str(to)))
     for file in stale:
         file.unlink()
 

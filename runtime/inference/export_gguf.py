@@ -3,7 +3,7 @@
 llama.cpp adds such a file to any GGUF of the pretrained model, however that is
 quantized. So the export needs no PyTorch, and the base's weights only for trained rows
 of tokens. The file has no place for a chat template or an end token, which the printed
-command therefore supplies.
+command therefore supplies. `export_ollama.py` does the same for Ollama.
 
 A layer's factors are `a`, of shape `[rank, inputs]`, and `b`, of `[outputs, rank]`.
 """
@@ -27,11 +27,12 @@ from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, build_config
 from diamond.dsl.vocabulary.models import Lora, Transformer
 from diamond.dsl.vocabulary.queries.base_model import name_base
 from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.hub.chats.template import read_settings
 from diamond.runtime.hub.pretrained.hugging_face import PEFT_PREFIX, convert_adapters
 from diamond.runtime.hub.pretrained.hugging_face_params import name_mixture
-from diamond.runtime.inference import export_files, export_target
+from diamond.runtime.inference import export_files, export_ollama, export_target
 from diamond.runtime.inference.original_base import open_originals
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.models.adapters import is_adapter_param
@@ -64,19 +65,21 @@ def write_gguf_adapter(
     *,
     metadata: Mapping[str, str],
     note: LogFn,
+    warn: LogFn = warn_user,
 ) -> None:
-    """Writes the adapters and any chat template, and tells `note` how to use them.
+    """Writes the adapters, any chat template and a Modelfile, and says how to use them.
 
     Args:
         run: A run of the built-in transformer, with adapters.
         tensors: What it has trained, by dotted path.
-        to: The file. The template gets the same name, with `.jinja` added.
+        to: The file. The others add `.jinja` and `.Modelfile` to its name.
         metadata: Further entries for the file.
-        note: Receives the command for llama.cpp.
+        note: Receives the commands for llama.cpp and for Ollama.
+        warn: Is told what Ollama cannot do as the run did.
 
     Raises:
         ValueError: If llama.cpp's adapters cannot express what was trained.
-        SetupError: If a file of either name is not from an export.
+        SetupError: If a file of one of these names is not from an export.
     """
     model = run.scheme.model
     lora = run.scheme.train.adapt
@@ -100,16 +103,44 @@ def write_gguf_adapter(
             "export",
             lambda path: path.read_bytes() == template or _is_export(to),
         )
+    end_token = export_files.find_end_token(run, files)
+    modelfile = export_ollama.format_modelfile(
+        run,
+        files,
+        to,
+        end_token=end_token,
+        architecture=gguf.MODEL_ARCH_NAMES[_find_architecture(model)],
+        warn=warn,
+    )
+    modelfile_path = export_ollama.name_modelfile(to)
+    check_replaceable(
+        modelfile_path,
+        "export",
+        lambda path: path.read_bytes().startswith(export_ollama.HEADER),
+    )
     export_target.check_space(to, factors)
     _write_file(to, model, factors, alpha=lora.alpha, metadata=metadata)
-    command = ["llama-server", "-m", "BASE.gguf", "--lora", _quote_entry(str(to))]
+    lora_option = _quote_entry(str(to))
+    command = ["llama-server", "-m", "BASE.gguf", "--lora", lora_option]
     if template:
         with open_atomic(template_path) as file:
             file.write(template)
         command += ["--jinja", "--chat-template-file", str(template_path)]
-    command += _list_options(run, files)
+    command += _list_options(run, end_token)
     base = name_base(run.scheme) or "the frozen weights"
     note(f"to use them, with any GGUF of {base} as BASE.gguf:\n  {shlex.join(command)}")
+    if modelfile is None:
+        modelfile_path.unlink(missing_ok=True)  # It would have another run's template.
+        return
+    with open_atomic(modelfile_path) as file:
+        file.write(modelfile)
+    commands = export_ollama.format_commands(
+        run, to, lora_option=lora_option, end_token=end_token
+    )
+    note(
+        "or merge them for Ollama, with F16 in place of Q8_0 if BASE.gguf is in Q8_0, "
+        f"since rounding to its own type can erase the tuning:\n{commands}"
+    )
 
 
 def _rename_factors(model: Transformer, factors: Tensors) -> Tensors:
@@ -233,12 +264,12 @@ def _choose_template(run: TrainedRun, files: Mapping[str, bytes]) -> bytes | Non
     return str(default).encode() if default == for_tools else None
 
 
-def _list_options(run: TrainedRun, files: Mapping[str, bytes]) -> list[str]:
+def _list_options(run: TrainedRun, end_token: int | None) -> list[str]:
     """Returns the options with which llama.cpp prompts and stops as in training."""
     data = run.scheme.data
     options = []
     overrides = []
-    if (end_token := export_files.find_end_token(run, files)) is not None:
+    if end_token is not None:
         # The base's own end token stays, since the template may refer to it.
         overrides.append(f"tokenizer.ggml.eot_token_id=int:{end_token}")
     if isinstance(data, Chats):

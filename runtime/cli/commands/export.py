@@ -29,8 +29,8 @@ from diamond.runtime.system.notes import as_warning
     type=options.LocalPath(),
     metavar="FILE|DIR",
     help="The .safetensors file to write, a directory for transformers or timm, a "
-    ".gguf file of adapters for llama.cpp, or a .csv file for the table of a model "
-    "that learns by sums.",
+    ".gguf file of adapters for llama.cpp and Ollama, or a .csv file for the table of "
+    "a model that learns by sums.",
 )
 @click.option(
     "--adapter",

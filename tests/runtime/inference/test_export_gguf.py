@@ -128,6 +128,10 @@ def test_the_command_has_the_template_and_the_end_of_the_run(run_dir, tmp_path):
         "tokenizer.ggml.eot_token_id=int:2,tokenizer.ggml.add_bos_token=bool:false",
     ]
     assert (tmp_path / f"{to}.jinja").read_text().endswith(TEMPLATE)
+    modelfile = (tmp_path / f"{to}.Modelfile").read_text()
+    assert "\nFROM ./my $crew,1.merged.gguf\n" in modelfile
+    assert '" ? bot "' in modelfile and 'stop """<end>"""' in modelfile
+    assert f"ollama create my-crew-1 -f '{to}.Modelfile'" in notes[1]
 
 
 def test_a_merged_export_has_one_template_and_its_end(run_dir, tmp_path):
@@ -154,7 +158,7 @@ def test_an_export_replaces_the_earlier_one_in_any_type(run_dir, tmp_path):
         np.testing.assert_allclose(values[name], values["F32"], rtol=2**-8)
 
 
-@pytest.mark.parametrize("name", ["a.gguf", "a.gguf.jinja"])
+@pytest.mark.parametrize("name", ["a.gguf", "a.gguf.jinja", "a.gguf.Modelfile"])
 def test_other_files_are_not_replaced(name, run_dir, tmp_path):
     (tmp_path / name).write_text("mine")
     with pytest.raises(SetupError, match="choose another name"):

@@ -14,6 +14,7 @@ import diamond
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import Failure
 from diamond.runtime.inference.decoders import disable_adapters
+from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.models import transformer
 from diamond.runtime.models.adapters import add_adapters
@@ -156,7 +157,9 @@ def test_added_tokens_and_whole_layers_are_handed_on():
     lora = "tokens = [10, 11]"
     train = 'groups = [group(paths = ["head/kernel", "*/1/mlp/up/kernel"])]'
     first = diamond.run(load(lora, train=train, data=data), "run", progress=False)
-    diamond.export("run", "peft", adapter=True)
+    notes = []
+    export_weights(Path("run"), Path("peft"), adapter=True, note=notes.append)
+    assert "vLLM refuses them" in notes[-1]
     config = json.loads(Path("peft/adapter_config.json").read_text())
     assert config["trainable_token_indices"] == {"embed_tokens": [10, 11]}
     assert config["modules_to_save"] == [
