@@ -43,6 +43,9 @@ Array = np.ndarray[Any, Any]
 Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of each array
 
 MAX_HEADER_BYTES = 16 * 2**20
+# A value of two or three bytes takes dozens in memory, so the bytes alone bound neither
+# that nor the time that checking takes. This limits the result of `weigh_json`.
+MAX_HEADER_WEIGHT = 2**21
 MAX_HEADER_DEPTH = 32
 MAX_DIMS = 32
 MAX_ARRAY_ELEMENTS = 2**40
@@ -367,7 +370,19 @@ def check_booleans(array: Array) -> Array:
     return array
 
 
+def weigh_json(data: bytes) -> int:
+    """Estimates the number of values without parsing, with more for those that nest.
+
+    Example:
+        >>> weigh_json(b"[1, 2, 3]"), weigh_json(b"[[], {}, []]")
+        (5, 14)
+    """
+    return data.count(b",") + 3 * (data.count(b"[") + data.count(b"{"))
+
+
 def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:
+    if weigh_json(data) > MAX_HEADER_WEIGHT:
+        raise MalformedError("its header has too many values")
     try:
         parsed = parse_json(data)
     except ValueError:

@@ -24,10 +24,12 @@ from typing import Any
 
 from diamond.runtime.actors.messages import (
     MAX_HEADER_BYTES,
+    MAX_HEADER_WEIGHT,
     Message,
     RawMessage,
     index_kinds,
     to_typed,
+    weigh_json,
 )
 from diamond.runtime.data.place import BatchSize
 from diamond.runtime.failures import wrap_os_errors
@@ -56,6 +58,7 @@ OWN_BACKUP_FILE = "memo.json"  # This is at the coordinator.
 # A record backup has to fit into a message's header, beside that message's other
 # fields.
 MAX_BACKUP_BYTES = MAX_HEADER_BYTES - 2**20
+MAX_BACKUP_WEIGHT = MAX_HEADER_WEIGHT - 2**17
 # These fields of the record are the same in all record backups.
 SHARED = (
     *("run", "scheme", "gathered", "meta", "saved", "format", "left_out"),
@@ -192,7 +195,7 @@ class BackupSource:
         backup["time"] = delta["time"] = time.time()
         content = encode_for_signature(backup)
         # Only huge statistics of columns make it so large. Python warns once.
-        if len(content) > MAX_BACKUP_BYTES:
+        if len(content) > MAX_BACKUP_BYTES or weigh_json(content) > MAX_BACKUP_WEIGHT:
             warnings.warn(_TOO_LARGE, stacklevel=1)
             return None
         return delta | {"signature": self.sign(content)}

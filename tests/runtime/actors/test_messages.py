@@ -11,11 +11,15 @@ import pytest
 
 from diamond.runtime.actors.messages import (
     DTYPES,
+    MAX_HEADER_WEIGHT,
     MalformedError,
     RawMessage,
     decode_message,
     encode_message,
+    weigh_json,
 )
+from diamond.runtime.tables.rows.layout import MAX_CLASSES
+from diamond.runtime.tables.rows.stats import MAX_CODES
 
 
 class TooLargeError(Exception):
@@ -57,7 +61,14 @@ def test_every_numeric_dtype_keeps_its_values():
 MALFORMED = {
     "long header": (b"\xff" * 4, "exceeds 16 MiB"),
     "no UTF-8": (frame(b'"\xff"'), "not JSON"),
-    "endless nesting": (frame(b"[" * 10**6), "not JSON"),
+    "endless nesting": (frame(b"[" * 10**5), "not JSON"),
+    **{
+        f"many of {value}": (
+            frame(b'[{"kind":"a","b":[%s0]}, []]' % (value * count)),
+            "too many values",
+        )
+        for value, count in [(b"[],", 2**19), (b"{},", 2**19), (b"0,", 2**21)]
+    },
     "nesting": (
         frame(b'[{"kind":"a","b":%s}, []]' % (b"[" * 40 + b"]" * 40)),
         "32 lev",
@@ -83,6 +94,12 @@ def test_what_is_no_message_is_refused(name):
     data, problem = MALFORMED[name]
     with pytest.raises(MalformedError, match=problem):
         decode(data)
+
+
+def test_a_header_has_room_for_the_largest_column_and_target():
+    values = [f"c{x}" for x in range(MAX_CODES)]
+    scan = {"kind": "scan", "value": [values, [[x, 1] for x in values[:MAX_CLASSES]]]}
+    assert weigh_json(json.dumps(scan).encode()) < MAX_HEADER_WEIGHT
 
 
 def test_the_check_comes_before_any_array():

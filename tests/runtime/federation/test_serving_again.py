@@ -125,9 +125,12 @@ def test_a_backup_follows_a_start_with_other_metrics_and_weights(options, monkey
         delta = source.tell(0, history, told)
         record_backup.store_backup_delta(options.run_dir, kept, delta)
         assert (kept["pin"], kept["evaluations"]) == (pin, [*evaluations.items()])
-    monkeypatch.setattr(record_backup, "MAX_BACKUP_BYTES", 200)
-    with pytest.warns(UserWarning, match="too large"):
-        assert source.tell(0, "c", told) is None
+    for history, limit in [("c", "MAX_BACKUP_BYTES"), ("d", "MAX_BACKUP_WEIGHT")]:
+        with (
+            mock.patch.object(record_backup, limit, 10),
+            pytest.warns(UserWarning, match="too large"),
+        ):
+            assert source.tell(0, history, {}) is None
 
 
 @pytest.mark.parametrize(
