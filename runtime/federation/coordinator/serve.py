@@ -84,13 +84,18 @@ from diamond.runtime.hub.pretrained.peft_folder import list_peft_files, read_pef
 from diamond.runtime.storage.masks import mark_masked
 from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
 from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.system.stop_signals import record_stop_signals
+from diamond.runtime.system.stop_signals import (
+    raise_on_stop_signals,
+    record_stop_signals,
+)
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.saving.places import warn_of_new_split
 from diamond.runtime.training.saving.run_directory import open_run
 from diamond.runtime.training.saving.run_store import WAY_OUT
 from diamond.runtime.training.saving.start import Start
+
+_STOPPED_IN_PLANNING = "stopped while planning; the same command goes on"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -325,6 +330,7 @@ def _serve(
             gateway.ask_for_data()
         stack.enter_context(gateway.listening())
         signals = stack.enter_context(record_stop_signals())
+        stack.callback(_hang_up_if_hurried, gateway.hub, signals)
         advice = "each joins with its invitation"
         if record.is_new_branch:
             advice += ", and with --branch-from"
@@ -404,6 +410,12 @@ def _serve(
     return spec, decode_result(record.result, run)
 
 
+def _hang_up_if_hurried(hub: Hub, signals: Sequence[int]) -> None:
+    """Keeps the promise that a second Ctrl-C exits at once."""
+    if len(signals) > 1:
+        hub.abandon_connections()
+
+
 def _open_record(
     serving: Serving[Any],
     text: str,
@@ -461,6 +473,8 @@ def _open_record(
     return record, spec
 
 
+# Planning may take minutes, and never looks at the signals that have been recorded.
+@raise_on_stop_signals(_STOPPED_IN_PLANNING)
 def _plan(
     serving: Serving[Any], record: Record, options: ServeOptions, progress: Progress
 ) -> RunSpec:
@@ -470,6 +484,8 @@ def _plan(
             spec: RunSpec = serving.plan(
                 record, options.root, options.run_dir, progress.note
             )
+    except RunInterruptedError:
+        raise  # The sites go on with the descriptions that they have got.
     except Failure:
         # Unless training has saved a checkpoint, the stored statistics and shapes of
         # the sites' data are deleted, so that the sites can correct their data and send
@@ -486,6 +502,7 @@ def _plan(
     return spec
 
 
+@raise_on_stop_signals(_STOPPED_IN_PLANNING)
 def _plan_start(
     serving: Serving[Any],
     spec: RunSpec,

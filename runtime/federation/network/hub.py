@@ -325,6 +325,11 @@ class Hub:
         for stream in list(self._latest.values()):
             stream.abandon_transfer()
 
+    def abandon_connections(self) -> None:
+        """Ends all connections, since even closing waits for a site that is frozen."""
+        for stream in list(self._latest.values()):
+            stream.end(TransferError("the other end was stopped"))
+
     def count_queued(self, connection: int) -> int:
         """Returns how many messages for a connection have not been sent yet."""
         found = self._connections.get(connection)
