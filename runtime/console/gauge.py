@@ -37,6 +37,7 @@ class Gauge:
         self._num_done = self._num_since_note = 0
         self._noted_at = time.monotonic()
         self._pause = FIRST_NOTE_SECONDS
+        self._awaits_sender = is_link
 
     def skip(self, num_bytes: int) -> None:
         """Counts bytes that tell nothing about the rate, such as those sent before."""
@@ -45,6 +46,11 @@ class Gauge:
     def add(self, num_bytes: int) -> None:
         """Counts bytes that have just crossed the link."""
         self._num_done += num_bytes
+        if self._awaits_sender:
+            # The sender may have had to prepare, which says nothing about the rate.
+            self._awaits_sender = not num_bytes
+            self._noted_at = time.monotonic()
+            return
         self._num_since_note += num_bytes
         seconds = time.monotonic() - self._noted_at
         if seconds <= self._pause or not num_bytes or self._num_done >= self._total:

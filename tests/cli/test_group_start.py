@@ -177,6 +177,13 @@ def test_the_details_are_one_key_away(monkeypatch, capsys, keys, agrees):
     assert ("all that leaves" in capsys.readouterr().err) == ("d" in keys)
 
 
+def test_long_details_are_wrapped_under_their_headings(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "stdin", io.StringIO("d\ny\n"))
+    join_command._confirm("sent:\n\n  " + "word " * 20)
+    expected = f"sent:\n\n {' word' * 15}\n   {' word' * 5}\n"
+    assert expected in capsys.readouterr().err
+
+
 def test_the_last_lines_suit_the_model(tmp_path):
     tuned, _ = load_text(write_chat_project(tmp_path))
     text = "\n".join(describe_next_steps(tuned, Path("my run")))
@@ -225,6 +232,8 @@ def test_a_group_starts_stops_and_goes_on(tmp_path, monkeypatch):
             assert not find_owner(tmp_path / "home/runs/chat-site0")
             with start("home", *serving) as second:
                 assert (second.wait(), friend.wait()) == (0, 0), second.text[-3000:]
+    assert "asks this machine" not in first.text and "take a break" in friend.text
+    assert "site 0: the full statement" in first.text
     assert "site 0: resuming from step" in second.text
     assert "diamondc sample runs/chat --chat" in second.text
     assert friend.text.count("take part?") == 1 and "step 200: held-out" in friend.text

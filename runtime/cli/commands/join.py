@@ -12,6 +12,7 @@ import os
 import platform
 import shlex
 import sys
+import textwrap
 from functools import partial
 from pathlib import Path
 
@@ -216,13 +217,13 @@ def join(
             if dry_run:
                 click.echo(f"{text}\n\n{summary}".rstrip())
                 raise DeclinedError
-            if not earlier.covers:
+            # Under `serve --site`, the scheme is the user's own.
+            if not (earlier.covers or parent_pid):
                 click.echo(f"\n{summary}" if summary else text, err=True)
             is_stage = DATA_IS_READ in text
             # A stage can only decline, so one that has agreed is not warned again.
             is_settled = NO_DATA in summary or (is_stage and earlier.covers)
             is_download = text.endswith(ONLY_DOWNLOAD)
-            # Under `serve --site`, the scheme is the user's own.
             if policy is None and not (is_settled or is_download or parent_pid):
                 print_note(as_warning(_STAGE_WARNING if is_stage else _POLICY_WARNING))
             if earlier.covers:
@@ -230,12 +231,19 @@ def join(
             question = "download?" if is_download else _TAKE_PART
             details = text if summary else ""
             how = BY_FLAG if agrees else _ask(earlier.how, details, question)
-            if summary:
+            if summary or (parent_pid and not is_download):
                 command = shlex.join(["diamondc", "audit", str(run_dir)])
                 print_note(f"the full statement: {command}")
+            if summary and not parent_pid:
+                print_note("to take a break, press Ctrl-C; the same command goes on")
             return how
 
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
+
+    def show_next_steps() -> None:
+        if not parent_pid:
+            print_next_steps(run_dir, plugin_files)
+
     join_options = JoinOptions(
         root=Path(),
         run_dir=run_dir,
@@ -252,6 +260,7 @@ def join(
         port=port,
         is_relayed=relay_only,
         answers=answer,
+        on_staying=show_next_steps,
         force_exit=exit_with_failure,
         upload_limit=upload_limit,
         coordinator=str(target) if coordinator else None,
@@ -277,8 +286,7 @@ def join(
         "headers, handshakes and heartbeats"
     )
     print_result(name, result, {}, output_format)
-    if not parent_pid:
-        print_next_steps(run_dir, plugin_files)
+    show_next_steps()
 
 
 def _choose_run_directory(name: str, site: int) -> Path:
@@ -314,7 +322,19 @@ def _confirm(details: str, question: str = _TAKE_PART) -> bool:
             case "n" | "no":
                 return False
             case "d" | "details":
-                click.echo(details, err=True)
+                click.echo(_wrap_lines(details), err=True)
+
+
+def _wrap_lines(text: str) -> str:
+    """Breaks long lines between words, and indents the rest below its beginning."""
+    lines = []
+    for line in text.splitlines():
+        indent = " " * (len(line) - len(line.lstrip()) + 2)
+        wrapper = textwrap.TextWrapper(
+            80, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        )
+        lines.append(wrapper.fill(line))
+    return "\n".join(lines)
 
 
 def _ask(earlier_how: str | None, details: str = "", question: str = _TAKE_PART) -> str:

@@ -32,7 +32,7 @@ from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.planning.calibration import find_machine
 
 NO_DATA = "no data of this machine"
-WIDTH = 71  # This leaves room for the `site 0: ` of `serve --site`.
+WIDTH = 79
 _LABEL_WIDTH = 12
 
 
@@ -68,7 +68,7 @@ def summarize_stage(
     source = "this site's" if site in spec.readers else "the"
     rows["who sees"] = f"the coordinator and every site can read all of {source} data"
     if DIRECT in optional:
-        rows["who sees"] += "; a neighboring stage may learn this machine's address"
+        rows["who sees"] += "; a neighboring stage may learn this machine's IP address"
     if ANSWERS in optional:
         rows["prompts"] = "the coordinator may have this stage help to answer them"
     if get_folder(scheme.model):

@@ -71,6 +71,7 @@ class JoinOptions:
         upload_limit: The most bits that the site sends in a second, on all routes.
         answers: Whether a stage answers prompts, or None to go by its consent so far.
         coordinator: An address that takes the place of the invitation's from now on.
+        on_staying: Is called if a stage has its result, but stays to answer prompts.
     """
 
     root: Path
@@ -91,6 +92,7 @@ class JoinOptions:
     upload_limit: float = math.inf
     answers: bool | None = None
     coordinator: str | None = None
+    on_staying: Callable[[], None] = lambda: None
 
 
 class SiteState:

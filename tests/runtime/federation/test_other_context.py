@@ -153,14 +153,14 @@ def test_a_second_round_on_a_hub_model_has_longer_chats(layout, tmp_path, monkey
         group.train()
         for file in tmp_path.glob("site*/c.jsonl") if layout == STAGES else ():
             file.write_text(file.read_text() + json.dumps({"messages": messages}))
-        if layout == REPLICAS:
-            shutil.rmtree(group.site_dir(1))
-            del group.invitations[1]
+        shutil.rmtree(group.site_dir(1))
+        del group.invitations[1]
         group.text = group.text.replace("context = 8", "context = 16")
         group.text = group.text.replace("steps = 2", "steps = 4")
         group.coordinator.notes.clear()
         assert group.train(may_change=True).steps == 4
     assert [x["step"] for x in list_changes(group.run_dir)] == [2]
+    assert group.coordinator.count("from the copy") == (layout == STAGES)
     assert group.sites[0].count("rows of 16 tokens")
     assert not group.sites[0].count("left out")
 

@@ -57,6 +57,7 @@ from diamond.runtime.federation.state.results import get_model_step, is_sound
 from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.storage.sites import FIRST_STEP
+from diamond.runtime.training.metrics import format_metrics
 
 
 def _open_spec(
@@ -279,6 +280,11 @@ class StageSite:
         if not (self._responder and isinstance(message, Stay)):
             require(isinstance(message, protocol.Bye), "more after the last step")
             return
+        # The user would otherwise learn the outcome only when the coordinator stops.
+        if metrics := {k: x for k, x in finish.metrics.items() if x is not None}:
+            shown = format_metrics(metrics)
+            self._progress.note(f"step {finish.steps:,}: held-out {shown}")
+        self._state.options.on_staying()
         step = get_model_step(finish.result)
         state = None
         if CheckpointId(step, finish.history) in self._store.list_histories():

@@ -1,6 +1,7 @@
 """`sample` asks the sites of a served pipeline, between steps and after the end."""
 
 import contextlib
+import re
 import shutil
 import signal
 import threading
@@ -94,7 +95,10 @@ def test_an_imported_model_answers_through_three_stages(tmp_path, monkeypatch):
 
     group = Group(tmp_path, write_causal_project, monkeypatch)
     group.ask_in_training(partial(talk, group.run_dir))
+    group.join = partial(group.join, on_staying=lambda: notes.append("has its result"))
     answer = group.stay_for(talk)
+    assert notes.count("has its result") == 3
+    assert re.search(r"held-out loss .*\nstaying", "\n".join(group.sites[1].notes))
     assert sum("has no cache" in note for note in notes) == 2
     assert answer == talk(group.run_dir) and len(set(answer.split())) > 2
     assert served.HOW_TO_STAY in notes[-1]

@@ -176,11 +176,11 @@ def test_a_peer_is_checked_as_in_any_message(monkeypatch):
             read(Transfers(), b"".join(lists))
 
 
-def test_a_long_transfer_shows_its_rate_without_the_kept_bytes(monkeypatch):
-    times, notes = iter([0, 1, 8, 9]), []
+def test_a_rate_counts_neither_kept_bytes_nor_the_wait_for_the_first(monkeypatch):
+    times, notes = iter([0, 60, 61, 68, 69]), []
     monkeypatch.setattr(gauge, "time", SimpleNamespace(monotonic=times.__next__))
     shown = gauge.Gauge("sending", 100 * 2**20, notes.append)
-    shown.skip(50 * 2**20)
-    for _ in range(3):
+    shown.skip(49 * 2**20)
+    for _ in range(4):
         shown.add(2**20)
     assert notes == ["sending: 52 MiB of 100 MiB, 2.10 Mbit/s, 3:12 left"]
