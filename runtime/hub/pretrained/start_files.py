@@ -61,9 +61,9 @@ def _compare_templates(
     def render(source: str, tokens: Mapping[str, str]) -> list[Any]:
         renderer = template.ChatTemplate({template.TEMPLATE: source.encode()})
         variables = {**tokens, **get_variables(data)}
-        calls = [("render", variables, turns, None) for turns in _PROBES]
-        calls.append(("render", variables, [_QUESTION], None, True))
-        return [text for text, _ in renderer.call(calls)]
+        chats = [("render", variables, turns, None) for turns in _PROBES]
+        prompt = "render", variables, [_QUESTION], None, True
+        return [text for text, _ in renderer.call([*chats, prompt])]
 
     # The files are in the order in which their templates take precedence.
     names = template.TEMPLATE, *reversed(template.SETTINGS)
