@@ -314,6 +314,7 @@ def test_a_rollback_deletes_later_copies_but_no_final_model(tmp_path):
     copies = object.__new__(store.CopyStore)
     copies.checkpoints = CheckpointStore(tmp_path)
     copies.checkpoints.best_step = 2
+    copies._last = CheckpointStore(tmp_path / "last")
     copies.model_steps = {4}
     for step, key in [(2, "history"), (4, store.MODEL_HISTORY), (6, "history")]:
         copies.checkpoints.save(step, {"x": np.ones(1)}, {key: "a"})
