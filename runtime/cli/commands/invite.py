@@ -14,6 +14,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.output import print_note
+from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.lock import find_owner
 from diamond.runtime.storage.masks import read_masks
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -120,6 +121,16 @@ def _describe_risk(run: Path, risk: Risk, *, is_accepted: bool) -> str:
     return f"{risk.describe('this site')}; {consequence}"
 
 
+def _refuse_new_key(label: str) -> SetupError:
+    """The new key would void the old one, and the other sites accept only that."""
+    return SetupError(
+        f"the sums of this run are masked with the key that site {label} has, so a new "
+        "invitation would lock it out, and cost all saved steps: have it repeat its "
+        "`diamondc join`, with `--coordinator HOST:PORT` if this machine has another "
+        "address; to replace the site, serve a new run with another --out"
+    )
+
+
 def _invite_once_served(
     run: Path, site: int, address: str | None, name: str | None, expires: int
 ) -> tuple[str, Risk | None]:
@@ -131,6 +142,8 @@ def _invite_once_served(
         try:
             authority = Authority.open(run)
             risk = find_risk(run)
+            if risk and read_masks(run).is_masked and site in authority.list_enrolled():
+                raise _refuse_new_key(authority.label(site))
             gives_up = risk.steps if risk else None
             return authority.invite(site, address, name, expires, gives_up), risk
         except NotServedError:
