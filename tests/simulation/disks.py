@@ -1,4 +1,4 @@
-"""Gives each host a real folder, whose writes take virtual time and can fail.
+"""Gives each host a real folder, whose writes take time. Reads and writes can fail.
 
 The lock of a run, the rotation of checkpoints and the check of their files are real.
 Orbax is replaced by one plain file for all arrays, since it has threads of its own. For
@@ -12,6 +12,7 @@ import contextlib
 import errno
 import fcntl
 import fnmatch
+import functools
 import hashlib
 import io
 import json
@@ -32,7 +33,7 @@ from diamond.runtime.checkpoints.regions import RegionReader
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.storage import files, lock
 from tests.simulation.patches import Patches
-from tests.simulation.scheduler import get_process
+from tests.simulation.scheduler import PEOPLE, get_process
 
 ARRAYS_FILE = f"{manifest.STATE_DIR}/arrays"
 WRITE_SECONDS = 0.005
@@ -46,25 +47,27 @@ class Disks:
         scheduler: Has the clock.
         folder: Has a folder for each host, under the host's name.
         announce: Is told of each change to a file, just before it takes effect.
-        note_write: Gets the name and the content of each small file that is written.
+        note_failed_read: Gets the name of each file whose reading fails.
 
     Attributes:
+        observers: Get the name and the content of each small file that is written.
         full_until: For each host, when its disk has room again.
+        reads_until_error: For some hosts, how many reads succeed before one fails.
     """
 
-    def __init__(self, scheduler, folder, announce, note_write):
+    def __init__(self, scheduler, folder, announce, note_failed_read):
         self._scheduler = scheduler
         self._folder = folder
         self._announce = announce
-        self._note_write = note_write
+        self._note_failed_read = note_failed_read
         self._flock = fcntl.flock
-        self._read_manifest = manifest.read_manifest
-        self._manifests = {}
+        self.observers = []
         self.full_until = defaultdict(float)
+        self.reads_until_error = {}
 
     def install(self, patches):
-        patches.replace(files.open_regular, _open_regular)
-        patches.replace(files.read_regular, _read_regular)
+        patches.replace(files.open_regular, self._open_regular)
+        patches.replace(files.read_regular, self._read_regular)
         patches.replace(files.write_atomic, self._write_atomic)
         patches.replace(
             certificates.write_private,
@@ -81,7 +84,7 @@ class Disks:
         # A lease ages by the real clock. Its owner's pid says enough on a single host.
         patches.setattr(lock, "LEASE_SECONDS", math.inf)
 
-        patches.replace(manifest.read_manifest, self._recall_manifest)
+        patches.replace(manifest.read_manifest, self._read_manifest)
         patches.replace(manifest.record_files, _record_files)
         patches.setattr(manifest, "_encode", _encode_manifest)
         inline_pool = contextlib.nullcontext(SimpleNamespace(map=map))
@@ -91,6 +94,26 @@ class Disks:
         patches.setattr(orbax_writer, "write_arrays", self._append_arrays)
         patches.setattr(orbax_writer.ocp, "load", _load)
         patches.setattr(RegionReader, "_read", _read_array)
+
+    def _open_regular(self, directory, name, flags=os.O_RDONLY, **options):
+        if not flags & os.O_WRONLY:
+            self._before_read(directory, name)
+        return os.open(f"{directory}/{name}", flags)
+
+    def _read_regular(self, directory, name, max_bytes):
+        self._before_read(directory, name)
+        return _read_regular(directory, name)
+
+    def _before_read(self, directory, name):
+        """Fails if that is due. The invariants read by other ways, which never fail."""
+        host = get_process().host
+        if host not in self.reads_until_error or not (directory / name).exists():
+            return
+        self.reads_until_error[host] -= 1
+        if self.reads_until_error[host] < 0:
+            del self.reads_until_error[host]
+            self._note_failed_read(directory / name)
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(directory / name))
 
     def _write_atomic(self, directory, name, data):
         content = data if isinstance(data, bytes) else b"".join(data)
@@ -102,7 +125,8 @@ class Disks:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
         os.write(descriptor, content)
         os.close(descriptor)
-        self._note_write(path.name, content)
+        for observer in self.observers:
+            observer(path.name, content)
 
     def _before_write(self, path):
         self._pause(path, f"writes {path.name}")
@@ -114,7 +138,7 @@ class Disks:
 
     def _pause(self, path, moment):
         """Lets other threads run, one of which may kill this host."""
-        if str(path).startswith(f"{self._folder}/{get_process().host}/"):
+        if get_process().host != PEOPLE and str(path).startswith(f"{self._folder}/"):
             self._announce(moment)
             self._scheduler.sleep(WRITE_SECONDS)
 
@@ -131,15 +155,10 @@ class Disks:
                     raise
             self._scheduler.sleep(20 * WRITE_SECONDS)
 
-    def _recall_manifest(self, directory):
-        """Parses equal bytes only once."""
-        try:
-            content = _read_regular(directory, manifest.NAME)
-        except OSError:
-            return self._read_manifest(directory)
-        if content not in self._manifests:
-            self._manifests[content] = manifest._decode(content)
-        return self._manifests[content]
+    def _read_manifest(self, directory):
+        with manifest._classify_read_errors(directory / manifest.NAME):
+            self._before_read(directory, manifest.NAME)
+            return read_manifest(directory)
 
     def _start_write(self, path, arrays, max_bytes, is_shared):
         path.mkdir()
@@ -168,6 +187,14 @@ def refusing_writes():
         yield
 
 
+def read_manifest(checkpoint):
+    """Returns a checkpoint's manifest, and parses equal bytes only once."""
+    return _decode_manifest(_read_regular(checkpoint, manifest.NAME))
+
+
+_decode_manifest = functools.lru_cache(1024)(manifest._decode)
+
+
 def read_arrays(checkpoint):
     """Returns the arrays in a checkpoint's folder, by name."""
     content = _read_regular(checkpoint, ARRAYS_FILE)
@@ -186,11 +213,7 @@ def damage_file(path):
         path.write_bytes(content)
 
 
-def _open_regular(directory, name, flags=os.O_RDONLY, **options):
-    return os.open(f"{directory}/{name}", flags)
-
-
-def _read_regular(directory, name, max_bytes=None):
+def _read_regular(directory, name):
     with io.FileIO(f"{directory}/{name}") as file:
         return file.readall()
 

@@ -15,6 +15,7 @@ from tests.simulation.disks import ARRAYS_FILE, damage_file
 from tests.simulation.training import FILES
 
 SECONDS = [2, 12, 40, 100]  # A drawn fault lasts one of these.
+MAX_READS_UNTIL_ERROR = 40  # A start reads about so many files.
 
 
 class Strike:
@@ -45,7 +46,10 @@ class Strike:
             if self.site not in self.operator.sites:  # A new cut has retired it.
                 return
             if not (is_repair and self.invariants.has_model):
-                self._inflict(self)
+                self.run()
+
+    def run(self):
+        self._inflict(self)
 
     def settle(self):
         """Holds other repairs back until the run has saved, except in a scenario."""
@@ -144,6 +148,31 @@ def cut_routes(strike):
             strike.world.network.silence(other.host, host, strike.seconds)
 
 
+def stall_request(strike):
+    site = strike.site
+    strike.tell(f"the calls of {site.host} are reset, and its next one gets no answer")
+    strike.world.network.stalled_hosts.add(site.host)
+    for command in site.list_running():
+        strike.world.network.break_calls(command.process, is_noticed=True)
+
+
+def fail_read(strike):
+    strike.tell(f"one of the next reads of {strike.machine.host} will fail")
+    _plan_failed_read(strike)
+
+
+def fail_read_at_start(strike):
+    """A start reads more files than anything else, and decides most by them."""
+    strike.tell(f"{strike.machine.host} is killed, and a read of its start will fail")
+    strike.machine.kill()
+    _plan_failed_read(strike)
+
+
+def _plan_failed_read(strike):
+    count = strike.world.scheduler.random.randrange(MAX_READS_UNTIL_ERROR)
+    strike.world.disks.reads_until_error[strike.machine.host] = count
+
+
 def compute_nan(strike):
     # After a second one, the run would rightly take itself to have diverged.
     if not strike.world.has_struck("compute_nan"):
@@ -173,7 +202,7 @@ def damage_checkpoint(strike):
         strike.tell(f"{site.host} crashes, and its {folder.name} is damaged")
         site.kill()
         damage_file(folder / ARRAYS_FILE)
-        strike.invariants.accept_losses()
+        strike.invariants.accept_damage(folder)
 
 
 def damage_copy(strike):
@@ -183,7 +212,7 @@ def damage_copy(strike):
     if folder and is_safe:
         strike.tell(f"the copy {folder.name} is damaged, and nobody notices")
         damage_file(folder / ARRAYS_FILE)
-        strike.invariants.accept_losses()
+        strike.invariants.accept_damage(folder)
 
 
 def _find_newest(machine):
@@ -193,7 +222,7 @@ def _find_newest(machine):
 
 def damage_record(strike):
     coordinator = strike.coordinator
-    if strike.invariants.can_lose(coordinator.host):
+    if _can_rebuild(strike):
         strike.tell("the coordinator crashes, and its record is left empty")
         coordinator.kill()
         (coordinator.run_dir / RECORD_FILE).write_bytes(b"")
@@ -209,8 +238,44 @@ def replace_site(strike):
         strike.invariants.accept_losses()
 
 
+def delete_checkpoints(strike):
+    """Unlike a new machine, this site still has its key."""
+    site = strike.site
+    if _find_newest(site) and strike.invariants.can_lose(site.host):
+        strike.tell(f"{site.host} is killed, and its checkpoints/ is deleted")
+        site.kill()
+        shutil.rmtree(site.run_dir / "checkpoints")
+        strike.invariants.accept_losses()
+
+
+def move_directory(strike):
+    """At the coordinator, the directory of any own site is left behind."""
+    coordinator = strike.coordinator
+    is_friend = strike.machine is strike.site and not strike.site.is_own
+    machine = strike.machine if is_friend else coordinator
+    if any(command.has_trained for command in machine.commands[-1:]):
+        strike.tell(f"{machine.host} is killed, and its run directory is moved")
+        machine.kill()
+        machine.move(machine.run_dir.with_name(f"{machine.run_dir.name}2"))
+
+
+def listen_elsewhere(strike):
+    """The friends go on dialling the old address, until they are told the new one."""
+    strike.tell("the coordinator is killed, and gets another address")
+    strike.coordinator.kill()
+    strike.coordinator.port += 1
+
+
+def invite_to_another_address(strike):
+    """Each friend stops its `join`, and waits to be sent another line."""
+    strike.tell("the coordinator gets another address, and all are invited anew")
+    strike.coordinator.kill()
+    strike.coordinator.port += 1
+    _recall_invitations(strike)
+
+
 def rebuild_coordinator(strike):
-    if strike.invariants.can_lose(strike.coordinator.host):
+    if _can_rebuild(strike):
         strike.tell("the coordinator loses its disk, and is served with --rebuild")
         strike.coordinator.wipe()
         _rebuild(strike)
@@ -219,7 +284,7 @@ def rebuild_coordinator(strike):
 def rebuild_from_copy(strike):
     """The guides have people fetch the run directory without its keys and record."""
     coordinator = strike.coordinator
-    if strike.invariants.can_lose(coordinator.host):
+    if _can_rebuild(strike):
         strike.tell("the coordinator loses sites/, and is served with --rebuild")
         coordinator.kill()
         shutil.rmtree(coordinator.run_dir / "sites")
@@ -237,13 +302,27 @@ def lose_all_but_copy(strike):
         _rebuild(strike)
 
 
+def _can_rebuild(strike):
+    # Under masks, the sites know each other by keys that this coordinator has signed.
+    is_masked = strike.coordinator.settings.is_masked
+    return not is_masked and strike.invariants.can_lose(strike.coordinator.host)
+
+
 def _rebuild(strike):
+    serve_rebuilt(strike)
+    strike.invariants.accept_losses()
+    strike.settle()
+
+
+def serve_rebuilt(strike):
     strike.coordinator.num_rebuilds += 1
+    _recall_invitations(strike)
+
+
+def _recall_invitations(strike):
     for site in strike.operator.sites:
         site.kill()
         site.invitation = None
-    strike.invariants.accept_losses()
-    strike.settle()
 
 
 def restore_backup(strike):
@@ -265,9 +344,8 @@ def _restore_later(strike, machine):
         invitation = strike.site.invitation if machine is strike.site else None
         return strike.coordinator.num_rebuilds, invitation
 
-    disk = machine.run_dir.parent
     backup = tempfile.mkdtemp(dir=strike.world.folder)
-    shutil.copytree(disk, backup, dirs_exist_ok=True)
+    shutil.copytree(machine.run_dir, backup, dirs_exist_ok=True)
     step = strike.invariants.step
     keys = list_keys()
     # The backup ages by one to four checkpoints, while other repairs may happen.
@@ -279,14 +357,14 @@ def _restore_later(strike, machine):
         return False
     strike.tell(f"{machine.host} is restored from a backup of step {step}")
     machine.wipe()
-    shutil.copytree(backup, disk, dirs_exist_ok=True)
+    shutil.copytree(backup, machine.run_dir)
     strike.invariants.accept_losses()
     return True
 
 
 def join_twice(strike):
     site = strike.site
-    if any(command.has_trained for command in site.list_running()):
+    if _is_training_friend(site):
         strike.tell(f"a second `join` at {site.host}, and a third with another --out")
         with site.held():
             second = site.start()
@@ -298,7 +376,7 @@ def join_twice(strike):
 
 def mistype_out(strike):
     site = strike.site
-    if any(command.has_trained for command in site.list_running()):
+    if _is_training_friend(site):
         strike.tell(f"{site.host} is killed, and joins with a mistyped --out")
         with site.held():
             site.kill()
@@ -307,7 +385,7 @@ def mistype_out(strike):
 
 def forget_checkpoints(strike):
     site = strike.site
-    if site.invitation and any(x.has_trained for x in site.list_running()):
+    if site.invitation and _is_training_friend(site):
         strike.tell(f"{site.host} is moved to another folder, without its checkpoints")
         with site.held():
             site.kill()
@@ -316,6 +394,11 @@ def forget_checkpoints(strike):
                 site.run_dir, site.run_dir.with_name("other"), ignore=ignore
             )
             _join_elsewhere(strike, site)
+
+
+def _is_training_friend(site):
+    """Returns whether a site trains, with a `join` that its own user has typed."""
+    return not site.is_own and any(x.has_trained for x in site.list_running())
 
 
 def _join_elsewhere(strike, site):
@@ -339,7 +422,7 @@ def change_rate(strike):
     settings = strike.coordinator.settings
     # Each further combination would take seconds to compile.
     is_usual = settings == strike.world.story.settings and settings.keeps_best
-    if is_usual and settings.num_stages < 3:
+    if is_usual and settings.num_stages < 3 and not settings.is_private:
         strike.tell("the run is stopped, and goes on at half the learning rate")
         _serve_anew(strike, rate=settings.rate / 2)
 
@@ -398,6 +481,9 @@ OUTAGES = [
     silence_one_way,
     silence_instructions,
     cut_routes,
+    stall_request,
+    fail_read,
+    fail_read_at_start,
     compute_nan,
     damage_transfers,
     fill_disk,
@@ -407,6 +493,10 @@ REPAIRS = [
     damage_copy,
     damage_record,
     replace_site,
+    delete_checkpoints,
+    move_directory,
+    listen_elsewhere,
+    invite_to_another_address,
     rebuild_coordinator,
     rebuild_from_copy,
     lose_all_but_copy,

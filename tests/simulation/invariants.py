@@ -9,7 +9,9 @@
 6. Once faults cease, a recent step and the best again outlive any one disk.
 7. `serve` exits with 0 only if it has the best model, or has said that this is lost.
    Its log has each evaluation once, and each site that it has let go has that model.
+8. A second round goes on from the last step of the first, whichever disk is lost.
 
+`consent.py` checks that people were asked before any step is given up.
 `states.py` checks the arrays, and `records.py` the backups of the record.
 `operators.py` requires progress, and that each error is expected and its advice works.
 `reports.py` requires a cause for each warning. The scheduler reports any thread that
@@ -17,16 +19,18 @@ dies of an exception.
 """
 
 import json
+import math
 
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.stages.stage import StageSite
 from diamond.runtime.storage.run_layout import format_step_name
-from tests.simulation.disks import read_arrays
+from tests.simulation.consent import Consent
+from tests.simulation.disks import read_arrays, read_manifest
 from tests.simulation.scheduler import COORDINATOR, get_process
 from tests.simulation.states import States
-from tests.simulation.survey import Checkpoint, Survey
+from tests.simulation.survey import Checkpoint, Survey, list_kept, read_checkpoints
 from tests.simulation.training import ARCHIVE_EVERY, parse_scheme
 
 CALM_SECONDS = 20.0  # This long after a fault or a start, the copies have caught up.
@@ -41,6 +45,7 @@ class Invariants:
         step: The step that training has reached.
         starts: The step of each start so far.
         has_model: Whether the coordinator has recorded the arrival of the model.
+        promised_step: The next start must not be earlier, unless a fault comes first.
     """
 
     def __init__(self, world, coordinator):
@@ -48,6 +53,8 @@ class Invariants:
         self._require = world.require
         self._coordinator = coordinator
         self._states = States(world, coordinator)
+        self.consent = Consent(world, coordinator)
+        self.promised_step = 0
         self.step = 0
         self.starts = []
         self.has_model = False
@@ -58,18 +65,25 @@ class Invariants:
         self._archived = set()
         self._instances = set()  # Each host has been seen to keep these checkpoints.
         self._nothing_to_copy_until = 0.0
+        self._first_logged_step = 0
         self._adapters = {}  # Each stage's host has last ended with these arrays.
 
     @property
     def _settings(self):
         return self._coordinator.settings
 
+    @property
+    def _best_step(self):
+        """The loss falls until the story's best step, which a first round may lack."""
+        return min(self._world.story.best_step, self._settings.num_steps)
+
     def survey(self):
-        return Survey(self._world.folder, self._settings)
+        return Survey(self._world, self._settings)
 
     def install(self, patches):
         self._states.install(patches)
         self._world.records.observers.append(self._note_record)
+        self._world.disks.observers.append(self.consent.note_write)
         patches.call_after(Journal, "log_event", self._note_event)
         patches.call_before(ProgressLink, "_show_metrics", self._check_shown)
         patches.call_after(StageSite, "_obtain_adapters", self._note_adapters)
@@ -101,7 +115,9 @@ class Invariants:
             self._states.begin(record["history"], start)
         if new := set(self._recorded) - self._ever_recorded:
             self._ever_recorded |= new
+            self.consent.note_recorded(list_kept(record))
             survey = self.survey()
+            self._note_masked_saves(survey)
             if max(set(self._recorded) - new, default=None) in survey.find_copied():
                 # Nothing is saved during a pause for a chat, so nothing is copied.
                 self._nothing_to_copy_until = self._world.scheduler.now
@@ -120,6 +136,13 @@ class Invariants:
             self._world.announce(f"records step {max(new).step}")
             self._world.announce("records a checkpoint")
 
+    def _note_masked_saves(self, survey, up_to=math.inf):
+        """The first site's save is recorded, but under masks it takes those of all."""
+        if self._settings.is_masked:
+            whole = survey.find_at_sites().intersection(self._recorded)
+            self._completed |= {x for x in whole if x.step <= up_to}
+            self._note_archived(self._completed)
+
     def _note_archived(self, checkpoints):
         self._archived |= {x for x in checkpoints if x.step % ARCHIVE_EVERY == 0}
 
@@ -127,7 +150,14 @@ class Invariants:
         self._world.log(f"training starts from step {step}")
         self._world.note_disturbance(seconds=0)
         survey = self.survey()
-        if self._settings.num_stages == 1:
+        self._note_masked_saves(survey, up_to=step)
+        self._require(
+            step >= self.promised_step,
+            f"the run had ended at step {self.promised_step}, and one disk has cost it",
+        )
+        self.promised_step = 0
+        self.consent.check_start(step, survey)
+        if self._settings.num_stages == 1 and not self._settings.is_masked:
             # Whole replicas do not wait for the only one that has finished a save.
             later = {x for x in self._completed if x.step > step}
             self._completed -= later - survey.find_redundant()
@@ -238,16 +268,17 @@ class Invariants:
     def check_result(self, result, sites):
         """Checks what a `serve` that has exited with 0 leaves behind."""
         settings = self._settings
-        self._require(result.steps == settings.num_steps, "the run has ended early")
-        step = result.best_step or settings.num_steps
+        self._require(result["steps"] == settings.num_steps, "the run has ended early")
+        step = result["best_step"] or settings.num_steps
         warnings = self._read_warnings()
-        if settings.keeps_best and step != self._world.story.best_step:
+        if settings.keeps_best and step != self._best_step:
             self._require(not self.find_best(), f"step {step} is not the best")
             self._require("best" in warnings, "the best step was lost in silence")
         self._world.announce(f"has the model of step {step}")
         checkpoint = Checkpoint(step, dict(self._recorded).get(step))
         is_of_one = settings.has_quorum or "could supply the model" in warnings
-        replicas = [x for x in sites if x.is_done and settings.num_stages == 1]
+        done = [x for x in sites if x.commands and x.commands[-1].has_succeeded]
+        replicas = done if settings.num_stages == 1 else []
         for machine in [self._coordinator, *replicas]:
             folder = machine.run_dir / "checkpoints" / format_step_name(step)
             manifest.check_files(manifest.read_manifest(folder), folder)
@@ -257,7 +288,8 @@ class Invariants:
         for site in served:
             adapters = self._adapters[sites[site].host]
             self._states.check_model(adapters, checkpoint, may_be_of_one=is_of_one)
-        later = [x for x in self.survey().find_copied() if x.step > step]
+        copies = read_checkpoints(self._coordinator.run_dir)
+        later = [x for x in copies if x.step > step]
         self._require(not later, f"the copies {later} hide the model")
         self._check_log()
 
@@ -271,7 +303,12 @@ class Invariants:
         due = [
             step
             for step in self._settings.evaluated_steps
-            if step in evaluated or (needs_all and not self._is_unevaluated(step))
+            if step in evaluated
+            or (
+                needs_all
+                and step >= self._first_logged_step
+                and not self._is_unevaluated(step)
+            )
         ]
         self._require(evaluated == due, f"the log has the evaluations {evaluated}")
 
@@ -289,13 +326,54 @@ class Invariants:
         """Returns a set with the best checkpoint, if the run has to deliver that."""
         if not self._settings.keeps_best:
             return set()
-        step = self._world.story.best_step
+        step = self._best_step
         best = {x for x in self._completed if x.step == step}
         if self._is_unevaluated(step):
+            if not self._settings.is_evaluated_at_start:
+                return set()
             # That is no excuse if all of them have restored the step since.
             num_sites = self._settings.num_sites
             return {x for x in best if len(self._states.restored[x]) == num_sites}
         return best
+
+    def note_end(self):
+        """Prepares for a second round."""
+        self.has_model = False
+        self._note_masked_saves(self.survey())
+
+    def excuse_evaluations(self):
+        """Lets the log lack the evaluations so far, which count no longer."""
+        self._first_logged_step = self.step + 1
+
+    def note_branch(self, step):
+        """Expects the new directories of a branch to have only its first step."""
+        [start] = {x for x in self._completed if x.step == step}
+        self._completed = {start}
+        self._archived &= {start}
+        self._instances = set()
+        self.step = step
+        self.excuse_evaluations()
+        self.consent.note_branch(start)
+        self.promised_step = step
+
+    def list_branch_steps(self):
+        """Returns the steps from which a branch could start at every site."""
+        survey = self.survey()
+        held = [survey.held[host] for host in survey.held if host != COORDINATOR]
+        kept = self._completed & survey.find_recorded()
+        return sorted(x.step for x in kept if all(x in own for own in held))
+
+    def find_last_step(self):
+        """Returns the last step if that has to outlive any one disk, or else 0."""
+        step = self._settings.num_steps
+        is_saved = any(
+            x.step == step and self.consent.was_whole(x) for x in self._completed
+        )
+        return step if is_saved and not self._settings.is_masked else 0
+
+    def is_lost(self, step):
+        """Returns whether a fault has left the disks without a step."""
+        return all(x.step != step for x in self._completed)
 
     def can_lose(self, host):
         """Returns whether the run could go on without a host's disk."""
@@ -304,9 +382,17 @@ class Invariants:
         usable = {*self._recorded, *copied} & survey.find_surviving(without=host)
         return bool(usable) and not self.has_model
 
+    def accept_damage(self, folder):
+        """Like `accept_losses`, for the checkpoint in a folder that is damaged."""
+        saved = read_manifest(folder)
+        self.consent.note_damage(Checkpoint(saved.step, saved.meta.get("history")))
+        self.accept_losses()
+
     def accept_losses(self):
         """Stops expecting the steps that a fault or a person has just removed."""
         survey = self.survey()
+        self.consent.forget_unknown(survey)
+        self.promised_step = 0
         self._instances = set()
         known = {*self._recorded, *survey.find_copied()}
         self._completed &= survey.find_surviving() & known

@@ -1,86 +1,26 @@
-"""Runs the real `serve` and `join` as processes on simulated machines."""
+"""Runs the real commands as processes on simulated machines."""
 
 import contextlib
 import shutil
 from functools import partial
 
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.failures import Failure
-from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
 from diamond.runtime.federation.network.peers import Port
 from diamond.runtime.federation.site.join import join_run
 from diamond.runtime.federation.site.state import JoinOptions
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
-from tests.simulation.disks import refusing_writes
-from tests.simulation.reports import read_note
 from tests.simulation.scheduler import COORDINATOR
-from tests.simulation.training import parse_scheme
+from tests.simulation.terminals import Command, run_words
+from tests.simulation.training import FILES, parse_scheme
 
-
-class Command(Progress):
-    """One start of `serve` or `join`, with what it has told its user.
-
-    Attributes:
-        result: The run's result, if the command has exited with 0.
-        error: The message with which it has exited otherwise, unless it was killed.
-    """
-
-    def __init__(self, world, host, main):
-        self._world = world
-        self.process = world.scheduler.add_process(host)
-        self.notes = []
-        self.has_trained = False
-        self.is_training = False
-        self.result = None
-        self.error = None
-        world.scheduler.spawn(partial(self._run, main), self.process)
-
-    @property
-    def is_running(self):
-        return self.process.is_alive
-
-    def start(self, step, num_steps):
-        self.is_training = True
-
-    def stop(self):
-        self.is_training = False
-
-    def advance(self, step):
-        self.has_trained = True
-
-    def show_activity(self, activity):
-        if activity == "compiling":
-            scheduler = self._world.scheduler
-            scheduler.sleep(scheduler.random.uniform(1, 4))
-        return super().show_activity(activity)
-
-    def note(self, text):
-        if self.is_running:
-            self.notes.append(text)
-            self._world.log(f"{self.process.host}: {text}", is_detail=True)
-            read_note(self._world, self.process.host, text)
-
-    def _run(self, main):
-        try:
-            self.result = main(self)
-        except (Failure, KeyboardInterrupt) as error:
-            if not self.is_running:
-                return
-            self.error = str(error) or "stopped"
-        self._world.log(f"{self.process.host} exits: {self.error or 'done'}")
-        self.end()
-
-    def end(self):
-        self._world.network.close_sockets(self.process)
-        self._world.scheduler.end_process(self.process)
-        self._world.notify()
+MAX_COPY_EVERY = 10**6  # `--copy-every` takes no larger number.
 
 
 class Machine:
     """A host with a disk.
 
     Attributes:
-        commands: All that were started here, oldest first.
+        commands: Each `serve` or `join` that was started here, oldest first.
+        origin: The checkpoint that its command gets as --branch-from, if any.
         num_holds: While this is not 0, nobody starts the machine's command again.
         is_done: Whether its command has exited with 0, and is not needed again.
     """
@@ -91,23 +31,27 @@ class Machine:
         self.run_dir = world.folder / host / "run"
         self.run_dir.parent.mkdir(exist_ok=True)
         self.commands = []
+        self.origin = None
         self.num_holds = 0
         self.is_done = False
+
+    def prepare_root(self):
+        """Returns the folder of the data. Each machine needs its own for a base."""
+        shared = self.world.training.root
+        if not self.world.story.settings.is_adapted:
+            return shared
+        root = self.world.locate_project(self.host)
+        if not root.exists():
+            root.mkdir(parents=True)
+            for file in FILES:
+                shutil.copy(shared / file, root)
+        return root
 
     def list_running(self):
         return [command for command in self.commands if command.is_running]
 
-    def start(self, run_dir=None):
-        main = partial(self._main, run_dir or self.run_dir)
-        self.commands.append(Command(self.world, self.host, main))
-        return self.commands[-1]
-
     def kill(self):
-        """Ends all commands as SIGKILL does, so that none of them cleans up."""
-        if running := self.list_running():
-            with refusing_writes():
-                for command in running:
-                    command.end()
+        self.world.kill(self.list_running())
 
     def stop(self):
         """Presses Ctrl-C, and again after each two minutes."""
@@ -120,8 +64,15 @@ class Machine:
 
     def wipe(self):
         self.kill()
-        shutil.rmtree(self.run_dir.parent)
-        self.run_dir.parent.mkdir(exist_ok=True)
+        for directory in self.world.list_directories(self.host):
+            shutil.rmtree(directory)
+
+    def move(self, run_dir):
+        """Moves the run directory, if there is one yet."""
+        run_dir.parent.mkdir(exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            self.run_dir.rename(run_dir)
+        self.run_dir = run_dir
 
     @contextlib.contextmanager
     def held(self):
@@ -132,14 +83,21 @@ class Machine:
 
 
 class Coordinator(Machine):
-    """The machine of `serve`, with the scheme and the flags of its next start."""
+    """The machine of `serve`, with the scheme and the flags of its next start.
+
+    Attributes:
+        given_up: The steps of each --give-up, as ranges.
+    """
 
     def __init__(self, world):
         super().__init__(world, COORDINATOR)
         self.settings = world.story.settings
+        self.port = 7000
         self.may_change = False
+        self.given_up = []
         self.num_rebuilds = 0
         self.serves_former_cut = False
+        self._brief_commands = []
 
     @property
     def is_training(self):
@@ -147,43 +105,112 @@ class Coordinator(Machine):
 
     @property
     def is_listening(self):
-        return f"{self.host}:7000" in self.world.network.servers
+        return f"{self.host}:{self.port}" in self.world.network.servers
 
-    def _main(self, run_dir, progress):
+    def start(self):
+        """Writes the scheme, and types `serve`."""
+        story = self.world.story
         settings = self.settings.recut() if self.serves_former_cut else self.settings
-        options = ServeOptions(
-            root=self.world.training.root,
-            run_dir=run_dir,
-            listen=f"{self.host}:7000",
-            num_hosts=settings.num_sites,
-            copy_every=self.world.story.copy_every,
-            may_change=self.may_change,
-            rebuilds=self.num_rebuilds > 0,
-            stays=self.world.story.stays,
-        )
-        _, result = serve_sites(settings.load_scheme(), options, progress)
-        return result
+        file = self.prepare_root() / "study.diamond"
+        file.write_text(settings.format_scheme())
+        is_copied = settings.num_stages > 1 and story.copy_every
+        options = {
+            "--listen": f"{self.host}:{self.port}",
+            "--out": self.run_dir,
+            "--hosts": settings.num_sites,
+            "--format": "json",
+            "--site": story.own_site,
+            "--copy-every": min(story.copy_every, MAX_COPY_EVERY)
+            if is_copied
+            else None,
+            "--branch-from": self.origin,
+        }
+        flags = {
+            "--change": self.may_change,
+            "--rebuild": self.num_rebuilds > 0,
+            "--stay": story.stays,
+        }
+        words = [
+            *("serve", file),
+            *(f"{name}={x}" for name, x in options.items() if x is not None),
+            *(f"--give-up={steps[0]}-{steps[-1]}" for steps in self.given_up),
+            *(name for name, is_given in flags.items() if is_given),
+        ]
+        self._log_typed(words)
+        self.commands.append(Command(self.world, self.host, partial(run_words, words)))
+        return self.commands[-1]
+
+    def type(self, *words, check=lambda command: None):
+        """Runs a command beside any `serve`, and returns it once it has ended.
+
+        `check` gets the command at the very moment at which that has succeeded.
+        """
+
+        def main(command):
+            run_words(words, command)
+            if command.is_running:
+                check(command)
+
+        self._log_typed(words)
+        command = Command(self.world, self.host, main, is_brief=True)
+        self._brief_commands.append(command)
+        self.world.wait_until(lambda: not command.is_running)
+        self._brief_commands.remove(command)
+        return command
+
+    def _log_typed(self, words):
+        self.world.counts[f"typed: {words[0]}"] += 1
+        self.world.log(f"$ diamondc {' '.join(map(str, words))}", is_detail=True)
+
+    def kill(self):
+        self.world.kill([x for x in self._brief_commands if x.is_running])
+        super().kill()
 
 
 class Site(Machine):
-    """The machine of one `join`."""
+    """The machine of one `join`.
+
+    The site of `serve --site` counts as one too. Its directory is on the coordinator's
+    disk, but is lost or moved by itself, and only `serve` starts its command.
+
+    Attributes:
+        invitation: The one that its user would join with, if any.
+        last_invitation: That or the one before, which is still in the mail.
+        new_address: The value of --coordinator, if any.
+    """
 
     def __init__(self, world, number):
         super().__init__(world, f"site{number}")
         self.number = number
         self.invitation = None
+        self.last_invitation = None
+        self.new_address = None
+        self.is_own = number == world.story.own_site
+        if self.is_own:
+            self.run_dir = world.folder / COORDINATOR / f"run-{self.host}"
 
-    def _main(self, run_dir, progress):
+    def take_invitation(self, invitation):
+        self.invitation = self.last_invitation = invitation
+        self.new_address = None
+
+    def start(self, run_dir=None):
+        main = partial(self._join, self.invitation, run_dir or self.run_dir)
+        self.commands.append(Command(self.world, self.host, main))
+        return self.commands[-1]
+
+    def _join(self, invitation, run_dir, progress):
+        progress.run_dir = run_dir
         address = f"{self.host}:8444"
-        listens = self.number in self.world.story.listeners
+        listens = self.number in self.world.story.listeners and not self.is_own
         options = JoinOptions(
-            root=self.world.training.root,
+            root=self.prepare_root(),
             run_dir=run_dir,
             load=parse_scheme,
             ask_consent=lambda *_: "with --yes",
             port=Port(listen=address, address=address) if listens else None,
             answers=self.world.story.num_askers > 0,
+            branch_from=self.origin,
+            coordinator=self.new_address,
         )
         with raise_on_stop_signals("stopped; the same command joins again"):
-            result, _ = join_run(self.invitation, "study", options, progress)
-        return result
+            join_run(invitation, "study", options, progress)

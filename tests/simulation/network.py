@@ -47,6 +47,7 @@ class Network:
 
     Attributes:
         silent_until: For each `(sender, receiver)`, when frames get through again.
+        stalled_hosts: The next call of each is accepted, and then gets no answer.
     """
 
     def __init__(self, scheduler, latency):
@@ -55,6 +56,7 @@ class Network:
         self.servers = {}
         self.calls = []
         self.silent_until = defaultdict(float)
+        self.stalled_hosts = set()
 
     def install(self, patches):
         patches.setattr(grpc, "server", partial(Server, self))
@@ -217,6 +219,9 @@ class Channel:
         except Status as status:
             self._answers.cut(status)
             return
+        if (host := get_process().host) in self._network.stalled_hosts:
+            self._network.stalled_hosts.remove(host)
+            self._answers.cut(None)
         call = Call(
             server=server,
             requests=self._requests,

@@ -22,15 +22,16 @@ RECOVERIES = {
 }
 
 _DAMAGES = "damage_checkpoint", "damage_copy", "damage_transfers"
+_DISK_ERRORS = "fill_disk", "a read fails"
 LOSSES = (
     *("damage_checkpoint", "replace_site", "forget_checkpoints", "restore_site"),
-    *("cut_anew", "lose_all_but_copy"),
+    *("cut_anew", "lose_all_but_copy", "delete_checkpoints", "lose_disk_after_the_end"),
 )
 # A run outlives most of its own bugs by trying again, and then only warns. So each of
 # these needs one of the faults that can cause it.
 CAUSES = {
     "is damaged|is corrupt|does not match its digest": _DAMAGES,
-    r"copy of step \d+ failed|cannot be (sent|stored)": (*_DAMAGES, "fill_disk"),
+    r"copy of step \d+ failed|cannot be (sent|stored)": (*_DAMAGES, *_DISK_ERRORS),
     "so all go back|the best so far, is lost|could supply the model": LOSSES,
     "knows less of the run": ("restore_backup", "lose_all_but_copy", "restore_site"),
     "a prompt has failed": (),

@@ -15,11 +15,14 @@ import dataclasses
 import math
 
 from tests.simulation import faults
+from tests.simulation.rounds import FIRST_STEPS, Branch, SecondRound
 from tests.simulation.scheduler import COORDINATOR
 from tests.simulation.stories import Story
 from tests.simulation.training import (
+    ADAPTED,
     LOCAL_QUORUM,
     LOCAL_TEAMS,
+    MASKED,
     QUORUM,
     REPLICAS,
     THREE_STAGES,
@@ -114,7 +117,7 @@ _COPIES = {
         "stores step 4",
         "sends finish",
         starts=[0, 8],
-        copy_every=9.0,
+        copy_every=9,
     ),
     "finished_run": _write(
         dataclasses.replace(TWO_STAGES, num_steps=8),
@@ -159,7 +162,7 @@ _COPIES = {
         "start from the copy of step [56]",
         "records step 8",
         (faults.cut_anew, COORDINATOR),
-        "the sites have archived .* pass --change",
+        "the sites have archived .* add `--give-up 6-6`",
         "start from the copy of step (9|10)",
         "has the model of step 4",
         copy_every=math.inf,
@@ -177,7 +180,7 @@ _COPIES = {
         "records step 4",
         (faults.kill, COORDINATOR),
         (faults.cut_anew, COORDINATOR),
-        "lacks the 2 steps after step 2: .* pass --change",
+        "lacks the 2 steps after step 2 .* add `--give-up 3-4`",
         starts=[0, 2],
         copy_every=math.inf,
     ),
@@ -211,7 +214,7 @@ _RECORD = {
         (faults.damage_copy, COORDINATOR),
         (faults.lose_all_but_copy, COORDINATOR),
         "the copy of step 8 is damaged",
-        "add --change to go on from step 6",
+        "add `--give-up 7-8` to go on from step 6",
         "starts from step 6",
         "records step 10",
         (faults.kill, COORDINATOR),
@@ -269,6 +272,59 @@ _RECORD = {
         starts=[0, 2, 2, 6, 8],
         copy_every=math.inf,
         best_step=8,
+    ),
+}
+
+_COMMANDS = {
+    "second_round_with_a_new_machine": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "site1 loses its disk after the end",
+        "site 1 gets its stage of step 8 from the copy",
+        "has the model of step 12",
+        starts=[0, 8],
+        own_site=0,
+        copy_every=math.inf,
+        best_step=12,
+        second_round=SecondRound(victim=2),
+    ),
+    "moved_run_with_an_own_site": _write(
+        TWO_STAGES,
+        "records step 8",
+        (faults.move_directory, COORDINATOR),
+        "the own site's directory is moved as advised",
+        starts=[0, 8],
+        own_site=0,
+        copy_every=math.inf,
+    ),
+}
+
+_LAYOUTS = {
+    "masked_run_at_another_address": _write(
+        MASKED,
+        "records step 4",
+        5,
+        (faults.invite_to_another_address, COORDINATOR),
+        "a masked site keeps its invitation as advised",
+        starts=[0, 4],
+    ),
+    "base_from_a_failing_hub": _write(
+        ADAPTED,
+        "stores step 4",
+        (faults.replace_site, "site1"),
+        "site1: downloading",
+        "site 1 gets its stage of step 4 from the copy",
+        "site1 stores the adapters",
+        starts=[0, 4],
+        hub_failure_rate=0.4,
+    ),
+    "branch_with_an_own_site": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "all branch from step 6",
+        "has the model of step 12",
+        starts=[0, 6],
+        own_site=1,
+        best_step=12,
+        second_round=Branch(choice=1),
     ),
 }
 
@@ -473,7 +529,7 @@ _TEAMS = {
         "records step 6",
         (faults.rebuild_coordinator, COORDINATOR),
         "starts from step 6",
-        "site1: evaluating",
+        "site[01]: evaluating",  # The later of the two would answer at once.
         (faults.kill, "site1"),
         "starts from step [68]",
     ),
@@ -516,14 +572,14 @@ _REPLICAS = {
         (faults.kill, "site2"),
         "records step 6",
         (faults.kill, "site0", 100),
-        "waiting for site 0.* to bring the checkpoint of step 6",  # It is archived.
+        "waiting for site 0.* to bring the checkpoint of step 6",
         10,
         (faults.kill, "site1"),
         (faults.kill, "site2"),
         "records step 10",
         (faults.kill, "site0", 100),
-        "too few sites have step 10",
-        starts=[0, 6, 8],
+        "waiting for site 0.* to bring the checkpoint of step 10",
+        starts=[0, 6, 10],
     ),
     "one_replica_has_the_best_step": _write(
         REPLICAS,
@@ -632,4 +688,13 @@ _PROMPTS = {
     ),
 }
 
-SCENARIOS = _PROMPTS | _COPIES | _RECORD | _ROLLBACKS | _TEAMS | _REPLICAS
+SCENARIOS = (
+    _PROMPTS
+    | _COPIES
+    | _RECORD
+    | _COMMANDS
+    | _LAYOUTS
+    | _ROLLBACKS
+    | _TEAMS
+    | _REPLICAS
+)

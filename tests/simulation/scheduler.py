@@ -25,6 +25,7 @@ from tests.simulation.locks import Condition, Event, Lock
 # This is in the past, so that no file seems old by the time that the real disk gave it.
 EPOCH = 1e9
 COORDINATOR = "coordinator"  # The other hosts are "site0" and so on.
+PEOPLE = "people"  # This is the host of the threads that play people and faults.
 
 
 class Killed(BaseException):
@@ -32,11 +33,16 @@ class Killed(BaseException):
 
 
 class Process:
-    """The threads and the signal handlers of one command on one host."""
+    """The threads and the signal handlers of one command on one host.
+
+    Attributes:
+        command: Receives what the process prints.
+    """
 
     def __init__(self, pid, host):
         self.pid = pid
         self.host = host
+        self.command = None
         self.threads = []  # The first is the main thread.
         self.is_alive = True
         self.suspended_until = 0.0
@@ -101,7 +107,7 @@ class Scheduler:
 
     def run(self, main):
         """Runs until `main` returns. An error that ends any thread is raised here."""
-        self._loop.process = self.add_process("people")
+        self._loop.process = self.add_process(PEOPLE)
         first = self.spawn(main)
         try:
             while not first.dead:
@@ -177,9 +183,9 @@ class Scheduler:
     def join(self, thread, seconds=math.inf):
         self.wait(thread.joiners, lambda: thread.dead, seconds)
 
-    def interrupt(self, process):
-        """Presses Ctrl-C. As in Python, the handler runs on the main thread."""
-        process.pending_signals.append(signal.SIGINT)
+    def interrupt(self, process, number=signal.SIGINT):
+        """Sends a signal. As in Python, its handler runs on the main thread."""
+        process.pending_signals.append(number)
         self.wake_all(process.threads[:1])
 
     def end_process(self, process):
@@ -199,8 +205,9 @@ class Scheduler:
         """Replaces clocks, locks, threads, signals and random names."""
         patches.setattr(time, "time", lambda: EPOCH + self.now)
         # A shorter sleep belongs to a busy loop, which would only cost time.
-        patches.setattr(time, "sleep", lambda seconds: self.sleep(max(seconds, 0.2)))
-        for clock in ("time.monotonic", "threading._time", "queue.time"):
+        patches.replace_everywhere(time, "sleep", lambda x: self.sleep(max(x, 0.2)))
+        patches.replace_everywhere(time, "monotonic", lambda: self.now)
+        for clock in ("threading._time", "queue.time"):
             patches.setattr(clock, lambda: self.now)
 
         patches.setattr(threading, "Lock", partial(Lock, self))
@@ -228,11 +235,15 @@ class Scheduler:
         patches.setattr(signal, "signal", _set_handler)
         patches.setattr(signal, "getsignal", _get_handler)
         patches.setattr(os, "getpid", lambda: get_process().pid)
+        patches.setattr(
+            os, "kill", lambda pid, number: self.interrupt(self.processes[pid], number)
+        )
         patches.setattr(files, "is_running", lambda pid: self.processes[pid].is_alive)
 
         def draw_bytes(count=None):
             return self.random.randbytes(count or secrets.DEFAULT_ENTROPY)
 
+        patches.setattr(os, "urandom", self.random.randbytes)
         patches.setattr(secrets, "token_bytes", draw_bytes)
         patches.setattr(secrets, "randbits", self.random.getrandbits)
         patches.setattr(random, "uniform", self.random.uniform)

@@ -9,11 +9,13 @@ random number, or a story would depend on those before it.
 import copy
 import functools
 import json
+import random
 import typing
 from pathlib import Path, PurePath
 
 import jax
 import numpy as np
+from cryptography import x509
 
 from diamond.compiler.compat import compile_on_call
 from diamond.compiler.islands.island import Island
@@ -25,7 +27,7 @@ from diamond.compiler.program.initializer import Initializer
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import trace_init
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.load import load_stored
+from diamond.dsl.load import load_source, load_stored
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors import event_loop, messages
 from diamond.runtime.actors.check import find_group_problem
@@ -110,12 +112,13 @@ def _by_contents(*trees):
 CACHED = {
     emit_scheme: _by_value,
     load_stored: lambda text, name="": text,
+    load_source: lambda source, overrides=(), vary=(): (source.text, *overrides, vary),
     check_site_scheme: _by_value,
     find_group_problem: _by_identity,
     open_own_data: lambda hosted, site, *_, **__: (hosted, site),
     open_scheme_data: lambda scheme, root, rank=0, *_, **__: (scheme, rank),
     statement.describe_run: lambda scheme, site, *_, **__: (scheme, site),
-    cut_model: lambda hosted, *_: hosted.scheme.mesh,
+    cut_model: lambda hosted, *_: (hosted.scheme.mesh, hosted.scheme.train.adapt),
     parse_step_name: str,
     update_stored_term: _by_value,
     HostedPipeline.join_stages: lambda hosted: id(hosted.scheme),
@@ -150,6 +153,9 @@ def install(patches):
         patches.replace(function, cache(function, make_key))
     for function, make_key in CACHED_AND_COPIED.items():
         patches.replace(function, cache(function, make_key, hand_out=copy.copy))
+    # A root certificate is cached, so its serial must not come from the story's seed.
+    draw_serial = functools.partial(random.SystemRandom().randrange, 2**158, 2**159)
+    patches.setattr(x509, "random_serial_number", draw_serial)
     # Each command has its own copy of a spec, which would compute these anew.
     for member in [*vars(ReplicaSpec).values(), *vars(PipelineSpec).values()]:
         if isinstance(member, functools.cached_property):

@@ -6,9 +6,12 @@
 3. A received state is one that was saved, with the residuals of its own replica only.
 4. A whole replica that returns keeps its own optimizer, and begins without residuals.
 5. The final model is the mean of the replicas, or one of them under a quorum.
+6. A site that trains has the Hub's weights on its own disk.
+7. Under privacy, each step that a site has computed is counted on its disk.
 """
 
-from collections import defaultdict
+import json
+from collections import Counter, defaultdict
 from typing import NamedTuple
 
 import jax
@@ -18,6 +21,8 @@ from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.federation.state.site_store import SiteStore
+from diamond.runtime.storage.run_layout import PRIVACY_FILE
+from tests.simulation.hub import BASE_NAME
 from tests.simulation.scheduler import get_process
 from tests.simulation.survey import Checkpoint, read_checkpoints
 from tests.simulation.training import Update
@@ -52,6 +57,7 @@ class States:
         self.restored = defaultdict(dict)
         self._received = defaultdict(lambda: defaultdict(list))
         self._optimizers = defaultdict(set)  # Each whole replica has had these.
+        self._num_private_steps = Counter()  # This goes by the name in a ledger.
 
     @property
     def _settings(self):
@@ -65,6 +71,10 @@ class States:
         patches.call_after(ReplicaStepper, "restore", self._check_restored)
         patches.call_after(ReplicaStepper, "_take_lead", self._check_newcomer)
         patches.call_after(ReplicaStepper, "_finish_step", self._note_optimizer)
+        if self._settings.is_adapted:
+            patches.call_before(StageStepper, "restore", self._check_base)
+        if self._settings.is_private:
+            patches.call_after(ReplicaStepper, "_step", self._check_ledger)
 
     def begin(self, history, start):
         settings = self._settings
@@ -99,7 +109,7 @@ class States:
 
     def _is_trained(self, name):
         field, _, path = name.partition("/")
-        return field == "params" and not path.startswith(self._settings.frozen_layers)
+        return field == "params" and self._settings.trains(path)
 
     def _check_saved(self, store, state, history, **_):
         host = get_process().host
@@ -113,7 +123,9 @@ class States:
         references = []
         if self._settings.is_exact:
             updates = tuple(self.histories[history].updates[:step])
-            weights, _ = self._world.training.compute_reference(updates)
+            training = self._world.training
+            reference = training.get_reference(is_adapted=self._settings.is_adapted)
+            weights, _ = reference.compute(updates)
             references = [weights]
         elif self._settings.agrees_at(step):
             references = [x for x in saved.values() if x.keys() == arrays.keys()]
@@ -161,6 +173,28 @@ class States:
             f"{host} has restored another state than its own of step {checkpoint.step}",
         )
 
+    def _check_base(self, stepper, instruction):
+        # The compiled programs are shared, and so have read another copy.
+        host = get_process().host
+        folder = self._world.locate_project(host) / BASE_NAME
+        for name, content in self._world.training.base_files.items():
+            is_equal = (folder / name).read_bytes() == content
+            self._require(is_equal, f"{host} trains with a wrong `{name}`")
+
+    def _check_ledger(self, stepper, *_):
+        process = get_process()
+        ledger = json.loads((process.command.run_dir / PRIVACY_FILE).read_bytes())
+        [(name, booking)] = ledger["runs"].items()
+        # A person who copies a directory copies its count too.
+        key = name, process.command.run_dir.stat().st_ino
+        self._num_private_steps[key] += 1
+        self._require(
+            self._num_private_steps[key]
+            <= sum(booking["drawn"].values())
+            <= booking["steps"],
+            f"{process.host} has computed a private step that its budget lacks",
+        )
+
     def _note_optimizer(self, stepper, pending):
         self._optimizers[get_process().host].add(_hash_optimizer(stepper.state))
 
@@ -173,9 +207,10 @@ class States:
         self._require(_are_zero(residuals), f"{host} returns with old residuals")
         is_own = _hash_optimizer(stepper.state) in self._optimizers[host]
         if _are_zero(_select(arrays, "optimizer/")):
-            checkpoints = read_checkpoints(self._world.folder / host)
+            directories = self._world.list_directories(host)
+            checkpoints = [x for path in directories for x in read_checkpoints(path)]
             is_own |= all(map(self.is_undone, checkpoints))
-            is_own |= (self._world.folder / host / "other").exists()
+            is_own |= any(x.name == "other" for x in directories)
         self._require(is_own, f"{host} returns without its own optimizer")
 
     def check_model(self, model, checkpoint, *, may_be_of_one):

@@ -17,9 +17,19 @@ from tests.simulation import faults
 from tests.simulation.askers import Askers
 from tests.simulation.operators import Operator
 from tests.simulation.patches import Patches
+from tests.simulation.rounds import (
+    ALL_STEPS,
+    FIRST_STEPS,
+    Branch,
+    SecondRound,
+)
 from tests.simulation.training import (
+    ADAPTED,
     LOCAL_QUORUM,
     LOCAL_TEAMS,
+    MASKED,
+    OWN_RULE,
+    PRIVATE,
     QUORUM,
     REPLICAS,
     THREE_STAGES,
@@ -28,16 +38,22 @@ from tests.simulation.training import (
 )
 from tests.simulation.world import Line, Violation, World
 
-# A seed's last digit chooses the row, so `3:1000:10` compiles only one of them.
+# A seed's last digit chooses the row, so `3:1000:10` compiles only one of them. Its
+# other digits take turns through the row.
 LAYOUTS = [
-    *[dataclasses.replace(TWO_STAGES, num_steps=8)] * 3,
-    TWO_STAGES,
-    dataclasses.replace(THREE_STAGES, num_steps=8),
-    QUORUM,
-    LOCAL_QUORUM,
-    LOCAL_TEAMS,
-    *[REPLICAS] * 2,
+    [dataclasses.replace(TWO_STAGES, num_steps=8)],
+    [dataclasses.replace(TWO_STAGES, num_steps=8)],
+    [ADAPTED],
+    [TWO_STAGES],
+    [dataclasses.replace(THREE_STAGES, num_steps=8)],
+    [QUORUM],
+    [LOCAL_QUORUM],
+    [LOCAL_TEAMS],
+    [REPLICAS],
+    [OWN_RULE, MASKED, PRIVATE],
 ]
+SECOND_ROUND_SHARE = 0.35
+BRANCH_SHARE = 0.1
 # A fault waits this long for its moment, and then strikes anyway.
 MOMENT_SECONDS = 30.0
 # Half of the faults strike at one of these, since a drawn time would rarely hit them.
@@ -89,6 +105,10 @@ class Story:
         restart_seconds: The longest time until a command that has ended is repeated.
         num_askers: How many people keep prompting the stages.
         stays: Whether the run is served with --stay.
+        own_site: The value of --site, if any.
+        has_terminal: Whether the commands print to a terminal, and not to a log.
+        hub_failure_rate: The share of the requests to the Hub that go wrong.
+        second_round: How the run goes on after its end, if it does.
         faults: Those of a drawn story.
         cues: Those of a written one, as `scenarios.py` describes, like `starts`.
     """
@@ -99,13 +119,29 @@ class Story:
     latency: float = 0.05
     step_seconds: float = 3.0
     restart_seconds: float = 2.0
-    copy_every: float = 0.0
+    copy_every: float = 0
     best_step: int = 4
     num_askers: int = 0
     stays: bool = False
+    own_site: int | None = None
+    has_terminal: bool = False
+    hub_failure_rate: float = 0.0
+    second_round: SecondRound | Branch | None = None
     faults: tuple[Fault, ...] = ()
     cues: tuple = ()
     starts: list[int] | None = None
+
+    def list_features(self):
+        settings = self.settings
+        features = {
+            "`serve --site`": self.own_site is not None,
+            "a terminal": self.has_terminal,
+            "LoRA on a base from the Hub": settings.is_adapted,
+            "a rule with a state of its own": settings.rule == OWN_RULE.rule,
+            "masks": settings.is_masked,
+            "privacy": settings.is_private,
+        }
+        return [name for name, is_there in features.items() if is_there]
 
     def describe(self):
         settings = self.settings
@@ -114,19 +150,34 @@ class Story:
             f"{{{settings.rule}}}, ports at {list(self.listeners)}, latency "
             f"{self.latency} s, steps of {self.step_seconds} s, copies every "
             f"{self.copy_every} s, best at step {self.best_step}, "
-            f"{self.num_askers} askers{', --stay' * self.stays}"
+            f"{self.num_askers} askers{', --stay' * self.stays}, own site "
+            f"{self.own_site}, with {self.list_features()}"
         )
 
 
 def draw_story(seed):
     draw = random.Random(f"story {seed}")
-    settings = LAYOUTS[seed % len(LAYOUTS)]
+    turn, row = divmod(seed, len(LAYOUTS))
+    settings = LAYOUTS[row][turn % len(LAYOUTS[row])]
+    num_steps = settings.num_steps
+    best_steps = [4, *settings.evaluated_steps[:-1]]
+    if second_round := _draw_second_round(draw, settings):
+        settings = dataclasses.replace(settings, num_steps=FIRST_STEPS)
+        num_steps = ALL_STEPS
+        # In a branch, and with other data, the earlier evaluations do not count.
+        is_anew = isinstance(second_round, Branch) or second_round.has_other_data
+        best_steps = [ALL_STEPS] if is_anew else [4, ALL_STEPS]
     has_routes = settings.num_stages > 1 and draw.random() < 0.4
     sites = range(settings.num_sites if has_routes else 0)
     # With few kinds in a story, the same ones meet repeatedly.
     kinds = draw.sample(faults.OUTAGES, 3) + draw.sample(faults.REPAIRS, 3)
     if draw.random() < 0.5:
         kinds.append(faults.replace_site)
+    if draw.random() < 0.3:
+        kinds += [faults.fail_read, faults.fail_read_at_start]
+    own_site = draw.choice([None, None, None, 0, 1])
+    if own_site is not None:
+        kinds.append(faults.move_directory)
     drawn = []
     for _ in range(draw.randint(2, 6)):
         # Some faults strike during the recovery from the one before.
@@ -134,7 +185,7 @@ def draw_story(seed):
         has_moment = draw.random() < 0.5
         fault = Fault(
             inflict=draw.choice(kinds),
-            step=drawn[-1].step if is_close else draw.randint(0, settings.num_steps),
+            step=drawn[-1].step if is_close else draw.randint(0, num_steps),
             moment=draw.choice(MOMENTS) if has_moment else None,
             delay=0.0 if has_moment else draw.uniform(0, 20 if is_close else 3),
             victim=draw.randrange(60),
@@ -156,10 +207,31 @@ def draw_story(seed):
         listeners=tuple(site for site in sites if draw.random() < 0.7),
         latency=draw.choice([0.005, 0.05, 0.4]),
         step_seconds=draw.choice([0.3, 2.0, 6.0]),
-        copy_every=draw.choice([0.0, 0.0, 30.0, math.inf]),
+        copy_every=draw.choice([0, 0, 30, math.inf]),
         restart_seconds=draw.choice([2.0, 15.0]),
-        best_step=draw.choice([4, *settings.evaluated_steps[:-1]]),
+        best_step=draw.choice(best_steps),
+        own_site=own_site,
+        has_terminal=draw.random() < 0.5,
+        hub_failure_rate=draw.choice([0.0, 0.3, 0.3]),
+        second_round=second_round,
         faults=tuple(drawn),
+    )
+
+
+def _draw_second_round(draw, settings):
+    chance = draw.random()
+    # The noise of a private run is calibrated for the steps that it began with.
+    if settings.is_private or chance > SECOND_ROUND_SHARE + BRANCH_SHARE:
+        return None
+    if chance > SECOND_ROUND_SHARE:
+        return Branch(choice=draw.randrange(60))
+    return SecondRound(
+        victim=draw.randrange(60),
+        has_other_data=settings.num_stages > 1 and draw.random() < 0.5,
+        readdress=draw.choice(
+            [*[None] * 4, faults.listen_elsewhere, faults.invite_to_another_address]
+        ),
+        is_moved=draw.random() < 0.2,
     )
 
 
@@ -196,7 +268,7 @@ def play(story, training):
         patches.setattr(sys, "unraisablehook", sys.unraisablehook)
         world.install(patches)
         operator = Operator(world)
-        operator.invariants.install(patches)
+        operator.install(patches)
         askers = Askers(operator)
         askers.install(patches)
 
@@ -219,7 +291,11 @@ def _direct(operator, askers, story):
         world.scheduler.spawn(partial(_inflict, operator, fault))
     cues = list(story.cues)
     world.scheduler.spawn(partial(_follow_cues, operator, cues))
-    operator.run()
+    world.counts.update(f"story: {x}" for x in story.list_features())
+    operator.start()
+    operator.await_end()
+    if story.second_round:
+        story.second_round.play(operator)
     world.scheduler.sleep(0)  # The last events may be cues.
     world.require(not cues, f"the run has ended before the cue {cues[:1]}")
     starts = operator.invariants.starts

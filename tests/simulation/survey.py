@@ -1,9 +1,12 @@
 """Finds out which checkpoints the disks really have, whatever the run believes."""
 
+import contextlib
+import json
 from collections import defaultdict
 from typing import NamedTuple
 
 from diamond.runtime.checkpoints import manifest
+from tests.simulation.disks import read_manifest
 from tests.simulation.scheduler import COORDINATOR
 
 
@@ -19,39 +22,70 @@ class Survey:
         held: For each host, the metadata of each of its checkpoints.
     """
 
-    def __init__(self, folder, settings):
-        self._num_stages = settings.num_stages
+    def __init__(self, world, settings):
+        self._settings = settings
         self._sites = [f"site{number}" for number in range(settings.num_sites)]
         hosts = [COORDINATOR, *self._sites]
-        self.held = {host: read_checkpoints(folder / host) for host in hosts}
+        self._directories = {host: world.list_directories(host) for host in hosts}
+        self.held = {host: {} for host in hosts}
+        for host, directories in self._directories.items():
+            for directory in directories:
+                self.held[host] |= read_checkpoints(directory / "last-copy")
+                self.held[host] |= read_checkpoints(directory)
 
     def find_copied(self):
         return set(self.held[COORDINATOR])
 
     def find_surviving(self, without=None):
-        """Returns the checkpoints whose stages are all on disks, except one host's."""
+        """Returns the checkpoints whose parts are all on disks, except one host's."""
         at_sites = self.find_at_sites(without=without)
         return at_sites if without == COORDINATOR else at_sites | self.find_copied()
 
     def find_at_sites(self, *, without=None, only_archived=False):
-        stages = defaultdict(set)
+        settings = self._settings
+        parts = defaultdict(set)
         for host in set(self._sites) - {without}:
             for checkpoint, meta in self.held[host].items():
-                fits = meta["mesh"].get("stage", 1) == self._num_stages
+                fits = meta["mesh"].get("stage", 1) == settings.num_stages
                 if fits and (meta["archived"] or not only_archived):
-                    stages[checkpoint].add(meta.get("stage"))
-        return {x for x, held in stages.items() if len(held) == self._num_stages}
+                    # Under masks, no site can go on from another's checkpoint.
+                    part = host if settings.is_masked else meta.get("stage")
+                    parts[checkpoint].add(part)
+        num_parts = settings.num_sites if settings.is_masked else settings.num_stages
+        return {x for x, held in parts.items() if len(held) == num_parts}
 
     def find_redundant(self):
         """Returns the checkpoints that would outlive any one disk."""
         return set.intersection(*map(self.find_surviving, self.held))
 
+    def find_recorded(self):
+        """Returns the checkpoints that the record on the coordinator's disk has."""
+        return self._read_listed(COORDINATOR, "record.json")
 
-def read_checkpoints(disk):
+    def find_mentioned(self):
+        """Returns the checkpoints that the record or any backup of it has."""
+        backups = (self._read_listed(host, "memo.json") for host in self.held)
+        return self.find_recorded().union(*backups)
+
+    def _read_listed(self, host, name):
+        listed = set()
+        for directory in self._directories[host]:
+            for path in (directory / name, directory / "sites" / name):
+                with contextlib.suppress(FileNotFoundError, json.JSONDecodeError):
+                    listed |= list_kept(json.loads(path.read_bytes()))
+        return listed
+
+
+def list_kept(record):
+    """Returns the checkpoints in the JSON of a record, or of its backup."""
+    return {Checkpoint(*entry) for entry in (*record["saved"], *record["archived"])}
+
+
+def read_checkpoints(directory):
     """Returns the metadata of each intact checkpoint from which a run can go on."""
     checkpoints = {}
-    for path in disk.glob(f"*/checkpoints/step-*/{manifest.NAME}"):
-        saved = manifest.read_manifest(path.parent)
+    for path in directory.glob(f"checkpoints/step-*/{manifest.NAME}"):
+        saved = read_manifest(path.parent)
         history = saved.meta.get("history")
         if history and saved.files == manifest.record_files(path.parent):
             checkpoints[Checkpoint(saved.step, history)] = saved.meta

@@ -9,6 +9,7 @@ import copy
 import dataclasses
 import functools
 import json
+import shutil
 from typing import NamedTuple
 
 import jax
@@ -23,15 +24,19 @@ from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.data.sites.dataset import SiteDataset
 from diamond.runtime.federation.replicas import spec as replica_spec
 from diamond.runtime.federation.stages import spec as stage_spec
+from diamond.runtime.weights.safetensors import write_tensors
 from tests.simulation import shortcuts
+from tests.simulation.hub import BASE_NAME
 from tests.simulation.patches import Patches
 
 EVALUATE_EVERY = 4
 ARCHIVE_EVERY = 6
 BATCH = 12
 FILES = "points.npz", "more.npz"
+SITE_FILE = "site{site}.npz"  # Under privacy, each site needs rows of its own.
 MOMENTUM = 0.5
 # With this width, a copy of a stage takes several pieces, and can break off midway.
 WIDTH = 12
@@ -69,6 +74,24 @@ def _make_layer(num_inputs, num_outputs, rngs):
     )
 
 
+@diamond.rule
+def shrinking(every: int = 2):
+    """Takes a smaller share of the replicas' mean progress in each round."""
+
+    def init(params):
+        return {"anchor": params, "num_rounds": 0}
+
+    def send(params, state, key):
+        return jax.tree.map(jnp.subtract, params, state["anchor"]), state
+
+    def receive(params, mean, state, key):
+        count = state["num_rounds"] + 1
+        params = jax.tree.map(lambda x, y: x + y / count, state["anchor"], mean)
+        return params, {"anchor": params, "num_rounds": count}
+
+    return init, send, receive
+
+
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """What the stories vary in a scheme.
@@ -76,6 +99,8 @@ class Settings:
     Attributes:
         rule: The clauses of the block `replicas`.
         is_coded: Whether each cut and direction of a pipeline has bits of its own.
+        is_adapted: Whether LoRA trains a base that each machine gets from the Hub.
+        is_private: Whether the training is differentially private.
     """
 
     num_stages: int = 1
@@ -85,6 +110,8 @@ class Settings:
     rate: float = 0.02
     keeps_best: bool = True
     is_coded: bool = False
+    is_adapted: bool = False
+    is_private: bool = False
     file: str = FILES[0]
 
     @property
@@ -104,20 +131,37 @@ class Settings:
         return "quorum" in self.rule
 
     @property
+    def is_masked(self):
+        return "masked" in self.rule
+
+    @property
+    def is_evaluated_at_start(self):
+        """Under a plugin's rule, an evaluation needs the mean of a round."""
+        return "shrinking" not in self.rule
+
+    @property
     def frozen_layers(self):
         # Replicas share their compiled programs here, which hold the frozen weights.
-        return (
-            ("embed", "head") if self.num_stages > 1 and self.num_replicas == 1 else ()
-        )
+        is_single = self.num_stages > 1 and self.num_replicas == 1
+        return ("embed", "head") if is_single and not self.is_adapted else ()
+
+    def trains(self, path):
+        """Returns whether training changes a parameter."""
+        if self.is_adapted:
+            return "/adapter/" in path
+        return not path.startswith(self.frozen_layers)
 
     def recut(self):
         return dataclasses.replace(self, num_stages=3 if self.num_stages == 2 else 2)
 
     def agrees_at(self, step):
         """Returns whether a rule has just made the replicas' weights equal."""
-        return "local(every = 2" in self.rule and step % 2 == 0
+        return "(every = 2" in self.rule and step % 2 == 0
 
     def load_scheme(self):
+        return parse_scheme(self.format_scheme())
+
+    def format_scheme(self):
         axes = []
         blocks = []
         if self.num_replicas > 1:
@@ -133,23 +177,31 @@ class Settings:
             blocks.append(f"parallelism {{ pipeline({arguments}) over stage }}")
         if axes:
             blocks.append(f"mesh {{ {'; '.join(axes)} }}")
-        keep = "keep = best" if self.keeps_best else ""
+        clauses = {
+            "keep = best": self.keeps_best,
+            f'pretrained = "{BASE_NAME}"; adapt = lora(rank = 2)': self.is_adapted,
+            "privacy = private(epsilon = 8, delta = 1e-4, clip = 1)": self.is_private,
+        }
         groups = ", ".join(
             f'group(paths = ["{layer}*"], frozen = true)'
             for layer in self.frozen_layers
         )
+        source = f'file = "{self.file}"'
+        if self.is_private:
+            source = f'file = "{SITE_FILE}"; partition = files'
         text = f"""
+            scheme study
             model tiny {{}}
-            data arrays {{ file = "{self.file}"; batch = {BATCH}; held_out = 0.05 }}
+            data arrays {{ {source}; batch = {BATCH}; held_out = 0.05 }}
             train {{
               optimizer = sgd(lr = {self.rate}, momentum = {MOMENTUM})
               steps = {self.num_steps}; precision = fp64
               checkpoint = 2; evaluate = {EVALUATE_EVERY}; archive = {ARCHIVE_EVERY}
               groups = [{groups}]
-              {keep}
+              {"; ".join(x for x, is_given in clauses.items() if is_given)}
             }}
         """
-        return parse_scheme("\n".join([text, *blocks]))
+        return "\n".join([text, *blocks])
 
 
 _QUORUM = "redundancy = quorum(members = 1)"
@@ -168,6 +220,16 @@ LOCAL_QUORUM = dataclasses.replace(
 # This run ends between two exchanges, so its model is a mean of unequal replicas.
 LOCAL_TEAMS = dataclasses.replace(
     LOCAL_QUORUM, rule="consistency = local(every = 3)", is_coded=True
+)
+ADAPTED = Settings(num_stages=2, num_steps=8, is_adapted=True)
+OWN_RULE = Settings(num_replicas=3, rule="consistency = shrinking(every = 2)")
+MASKED = Settings(
+    num_replicas=3,
+    rule="centralization = allreduce(masked = true); consistency = local(every = 2)",
+    num_steps=8,
+)
+PRIVATE = Settings(
+    num_replicas=3, rule="consistency = local(every = 2)", num_steps=8, is_private=True
 )
 
 
@@ -191,7 +253,12 @@ class Update(NamedTuple):
 
 
 class Training:
-    """The data, the compiled programs and the reference, which all stories share."""
+    """The data, the compiled programs and the reference, which all stories share.
+
+    Attributes:
+        root: Has the data and the pretrained base, from which all runs are planned.
+        base_files: The content of each file of that base.
+    """
 
     def __init__(self, root):
         shortcuts.install(Patches())
@@ -202,11 +269,10 @@ class Training:
             np.savez(root / file, x=points, y=(points[:, 0] > 0).astype(np.int32))
             session = open_session(Settings(file=file).load_scheme(), root)
             self._data[file] = session.data
-        self._differentiate = jax.jit(jax.grad(session.task.loss))
-        initial = session.task.init(jax.random.key(0))
-        self._structure = jax.tree.structure(initial)
-        params = _name_params(initial)
-        self._references = {(): (params, dict.fromkeys(params, 0.0))}
+        for site in range(PRIVATE.num_sites):
+            shutil.copy(root / FILES[0], root / SITE_FILE.format(site=site))
+        self.base_files = _write_base(root / BASE_NAME, session.task)
+        self._references = {}
         self._specs = {}
         self._programs = {}
 
@@ -242,7 +308,9 @@ class Training:
         has_data = options.get("own") is not None
         key = hosted, json.dumps(description, sort_keys=True), has_data
         if key not in self._specs:
-            self._specs[key] = plan(hosted, root, run, description, _ignore, **options)
+            self._specs[key] = plan(
+                hosted, self.root, run, description, _ignore, **options
+            )
         spec = copy.copy(self._specs[key])
         spec.job = copy.copy(spec.job)
         store = spec.job.store
@@ -252,27 +320,46 @@ class Training:
         return spec
 
     def _plan_replicas(self, plan, scheme, root, data, note, **options):
-        key = scheme, options["is_traced"]
+        sites = tuple(data.datasets) if isinstance(data, SiteDataset) else ()
+        key = scheme, sites, options["is_traced"]
         if key not in self._specs:
-            self._specs[key] = plan(scheme, root, data, _ignore, **options)
+            self._specs[key] = plan(scheme, self.root, data, _ignore, **options)
         return copy.copy(self._specs[key])
 
-    def compute_reference(self, updates):
-        """Returns the weights and the momentum after a tuple of `Update`s, by name.
+    def get_reference(self, *, is_adapted):
+        if is_adapted not in self._references:
+            scheme = Settings(is_adapted=is_adapted).load_scheme()
+            task = open_session(scheme, self.root).task
+            self._references[is_adapted] = Reference(task, self._data)
+        return self._references[is_adapted]
 
-        This is SGD on one device, and shares only the loss with a served run.
-        """
-        if updates not in self._references:
+
+class Reference:
+    """SGD on one device, which shares only the task with a served run."""
+
+    def __init__(self, task, data):
+        self._data = data
+        self._differentiate = jax.jit(jax.grad(task.loss))
+        initial = task.init(jax.random.key(0))
+        if task.load_weights:
+            initial = task.load_weights(initial)
+        self._structure = jax.tree.structure(initial)
+        params = _name_params(initial)
+        self._states = {(): (params, dict.fromkeys(params, 0.0))}
+
+    def compute(self, updates):
+        """Returns the weights and the momentum after a tuple of `Update`s, by name."""
+        if updates not in self._states:
             *earlier, update = updates
-            params, momentum = map(dict, self.compute_reference(tuple(earlier)))
+            params, momentum = map(dict, self.compute(tuple(earlier)))
             index = sum(x.file == update.file for x in earlier)
             gradients = self._list_gradients(params, index, update)
             for name, group in update.groups:
                 mean = np.mean([gradients[rank][name] for rank in group], axis=0)
                 momentum[name] = MOMENTUM * momentum[name] + mean
                 params[name] = params[name] - update.rate * momentum[name]
-            self._references[updates] = params, momentum
-        return self._references[updates]
+            self._states[updates] = params, momentum
+        return self._states[updates]
 
     def _list_gradients(self, params, index, update):
         """Returns the gradient of each replica's share of a batch."""
@@ -285,6 +372,19 @@ class Training:
             data = dataclasses.replace(data, row_offset=data.num_examples)
         batches = [data.batch_at(index, rows) for rows in shares]
         return [_name_params(self._differentiate(tree, batch)) for batch in batches]
+
+
+def _write_base(folder, task):
+    """Writes other weights than the model's initial ones, and returns the files."""
+    params = _name_params(task.init(jax.random.key(0)))
+    tensors = {
+        name.removeprefix("params/").replace("/", "."): np.float32(-array)
+        for name, array in params.items()
+    }
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text("{}")
+    write_tensors(folder / "model.safetensors", tensors)
+    return {path.name: path.read_bytes() for path in sorted(folder.iterdir())}
 
 
 def _name_params(tree):

@@ -1,6 +1,7 @@
 """Puts the clock, the network and the disks together, and keeps a story's log."""
 
 import math
+import os
 from collections import Counter, deque
 from typing import NamedTuple
 
@@ -20,7 +21,8 @@ from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.stages import neighbors
 from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.training.skipped_batches import NonFiniteError
-from tests.simulation.disks import Disks
+from tests.simulation.disks import Disks, refusing_writes
+from tests.simulation.hub import SimulatedHub
 from tests.simulation.network import Network
 from tests.simulation.records import Records
 from tests.simulation.scheduler import COORDINATOR, Scheduler, get_process
@@ -58,8 +60,9 @@ class World:
         self.network = Network(self.scheduler, story.latency)
         self.records = Records(self.require)
         self.disks = Disks(
-            self.scheduler, folder, self.announce, self.records.note_write
+            self.scheduler, folder, self.announce, self._note_failed_read
         )
+        self.disks.observers.append(self.records.note_write)
         self.stored_at = -math.inf  # The coordinator has last stored a copy then.
         self.events = deque()
         self.nan_host = None
@@ -84,9 +87,34 @@ class World:
             "read_piece",
             lambda *_: self.note_recovery("a large message goes on"),
         )
-        # The tiny model has no adapters, so its trained layers travel in their place.
-        patches.replace(shares_adapters, lambda spec: True)
+        if self.story.settings.is_adapted:
+            SimulatedHub(self).install(patches)
+        else:  # The trained layers then travel in the place of adapters.
+            patches.replace(shares_adapters, lambda spec: True)
         _scale_down_transfers(patches)
+
+    def locate_disk(self, host):
+        """Returns a host's folder. The site of `serve --site` has the coordinator's."""
+        is_own = host == f"site{self.story.own_site}"
+        return self.folder / (COORDINATOR if is_own else host)
+
+    def locate_project(self, host):
+        """Returns the folder into which a host fetches a pretrained base."""
+        return self.locate_disk(host) / "project"
+
+    def list_directories(self, host):
+        """Returns the directories that are lost together with a host's run."""
+        disk = self.locate_disk(host)
+        is_own = disk.name != host
+        names = sorted(os.listdir(disk)) if disk.exists() else []  # noqa: PTH208
+        return [disk / name for name in names if ("-site" in name) == is_own]
+
+    def kill(self, commands):
+        """Ends commands as SIGKILL does, so that none of them cleans up."""
+        if commands:
+            with refusing_writes():
+                for command in commands:
+                    command.end()
 
     def _take_step_time(self, stepper, *_):
         share = self.scheduler.random.uniform(0.8, 1.2)
@@ -100,8 +128,13 @@ class World:
         if measured.metrics:
             measured.metrics["loss"] = 1.0 + abs(measured.step - self.story.best_step)
             # The former data was easier, so none of the later losses would be the best.
-            if self.has_struck("change_data"):
+            if self.has_struck("change_data", "describe_other_data"):
                 measured.metrics["loss"] += 100
+
+    def _note_failed_read(self, name):
+        self.counts["fault: a read fails"] += 1
+        self.note_disturbance(seconds=0)
+        self.log(f"{get_process().host} cannot read {name} for a moment")
 
     def _note_sent(self, stream, message, *_):
         self.announce(f"sends {message.kind}")
@@ -123,7 +156,7 @@ class World:
         return any(self.counts[f"fault: {kind}"] for kind in kinds)
 
     def log(self, text, *, is_detail=False):
-        text = text.replace(f"{self.folder}/", "")
+        text = text.replace(f"{self.folder}/", "").replace(f"{self.folder.parent}/", "")
         self.lines.append(Line(self.scheduler.now, text, is_detail))
         self.events.append(text)
         self.notify()
@@ -145,11 +178,12 @@ class World:
             if condition():
                 self.scheduler.wake_all(waiters)
 
-    def wait_until(self, condition, seconds=math.inf):
+    def wait_until(self, condition, seconds=None):
         """Returns whether a condition came true in time."""
         waiters = self._conditions[condition] = []
         try:
-            return self.scheduler.wait(waiters, condition, seconds)
+            limit = math.inf if seconds is None else seconds
+            return self.scheduler.wait(waiters, condition, limit)
         finally:
             del self._conditions[condition]
 
