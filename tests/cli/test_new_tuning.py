@@ -14,10 +14,11 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Transformer
 from diamond.dsl.vocabulary.hub.hugging_face import build_config
 from diamond.dsl.vocabulary.phases import Epochs
-from diamond.runtime.cli.tuning import fit
+from diamond.runtime.cli.tuning import fit, length
 from diamond.runtime.cli.tuning.homes import format_machines, parse_homes
 from diamond.runtime.cli.tuning.length import Conversations, Length, choose_context
 from diamond.runtime.cli.tuning.model import BaseModel
+from diamond.runtime.cli.tuning.names import parse_model
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.hub.chats.template import PLAIN
 from diamond.runtime.hub.pretrained.shards import find_hub_shards
@@ -264,6 +265,28 @@ def test_cpus_are_measured_and_do_not_mix_with_cards(call):
     assert code == 2 and "only a CPU" in err
 
 
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        (" owner/tiny ", "owner/tiny"),
+        ("owner/tiny/", "owner/tiny"),
+        ("hf.co/owner/tiny/tree/refs/pr/1", "owner/tiny@refs/pr/1"),
+    ],
+)
+def test_a_pasted_name_is_tidied(text, name):
+    assert parse_model(text) == name
+
+
+def test_adapters_may_have_their_template_among_the_tokenizer_s_settings(tmp_path):
+    (tmp_path / "start").mkdir()
+    (tmp_path / "start/tokenizer_config.json").write_text('{"chat_template": "own"}')
+    chosen = length._choose_template({"chat_template.jinja": b"a"}, tmp_path, "start")
+    assert chosen == "start/tokenizer_config.json"
+    assert not length._choose_template(
+        {"chat_template.jinja": b"own"}, tmp_path, "start"
+    )
+
+
 def test_a_sheet_a_page_and_adapters_give_a_scheme(call, hub):
     write_chat_model(Path("tiny"))
     hub.publish("owner/tiny", Path("tiny"))
@@ -304,6 +327,7 @@ def test_a_sheet_a_page_and_adapters_give_a_scheme(call, hub):
         ({}, ("--site=gtx1080,20,100",), "the card `gtx1080` is unknown"),
         ({}, ("--site=gpu(memory = 1 GiB),20,100",), "argument `tflops`"),
         ({}, ("--model=qwen3:32b",), "Ollama"),
+        ({}, ("--model=hf.co/tiny/tree/main",), "OWNER/MODEL"),
         ({}, ("--model=https://example.org/owner/tiny",), "OWNER/MODEL"),
         ({}, ("--chats=owner/data",), "hf download owner/data --repo-type dataset"),
         ({}, ("--start=tiny",), "adapter_model.safetensors does not exist"),

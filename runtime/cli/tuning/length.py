@@ -24,7 +24,11 @@ from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.hub.chats.dataset import open_chats, read_model_files
 from diamond.runtime.hub.chats.fields import guess_pair, guess_preferred, is_plain_text
 from diamond.runtime.hub.chats.files import Reading, find_layout
-from diamond.runtime.hub.chats.template import JSON_ERRORS, TEMPLATE, read_settings
+from diamond.runtime.hub.chats.template import (
+    JSON_ERRORS,
+    TEMPLATE_FILES,
+    read_settings,
+)
 from diamond.runtime.hub.chats.tokens import ChatEncoder, ChatTokens
 from diamond.runtime.system.notes import NoteFn, as_warning
 
@@ -131,10 +135,13 @@ def _choose_template(
     with as_data_error("the settings of the tokenizer are corrupt", JSON_ERRORS):
         templates, _ = read_settings(files)
         # Adapters answer well only under the template that they were tuned with.
-        if start and (path := project / start / TEMPLATE).is_file():
-            (tuned, _), _ = read_settings({TEMPLATE: path.read_bytes()})
-            if tuned != templates[0]:
-                return f"{start}/{TEMPLATE}"
+        for name in TEMPLATE_FILES:
+            if start and (path := project / start / name).is_file():
+                (tuned, _), _ = read_settings({name: path.read_bytes()})
+                if tuned == templates[0]:
+                    break
+                if tuned:
+                    return f"{start}/{name}"
     return None if all(templates) else "plain"
 
 

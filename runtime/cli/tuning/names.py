@@ -12,6 +12,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.files import to_local_path
 
 _HUB_PAGE = r"(https?://)?(www\.)?(huggingface|hf)\.co/|hf://(models/)?"
+_VIEWS = "tree", "blob", "resolve", "commit"
 _MODEL_FORM = (
     "write its name on the Hugging Face Hub as OWNER/MODEL, as in Qwen/Qwen3-32B, or "
     "give the folder of its download"
@@ -31,12 +32,18 @@ def parse_model(text: str) -> str:
         if parts[:1] in (["datasets"], ["spaces"], ["collections"]):
             raise SetupError(f"--model {text!r} is no model's page: {_MODEL_FORM}")
         name = "/".join(parts[:2])
-        if len(parts) > 3 and parts[2] in ("tree", "blob", "resolve", "commit"):
-            name += "" if parts[3] == "main" else f"@{unquote(parts[3])}"
-        if is_hub_name(name):
+        if len(parts) > 3 and parts[2] in _VIEWS:
+            # The revision of a pull request has three parts, as in `refs/pr/1`.
+            revision = "/".join(parts[3:6]) if parts[3] == "refs" else parts[3]
+            name += "" if revision == "main" else f"@{unquote(revision)}"
+        # The pages of a few old models lack the owner, which only the Hub knows.
+        lacks_owner = len(parts) > 2 and parts[1] in _VIEWS and parts[2] not in _VIEWS
+        if is_hub_name(name) and not lacks_owner:
             return name
-    elif is_hub_name(text) or Path(text).name == CONFIG:
+    elif Path(text).name == CONFIG:
         return text
+    elif is_hub_name(name := text.strip().removesuffix("/")):
+        return name
     problem = "is neither a folder nor a name on the Hub"
     if re.fullmatch(r"[\w./-]+:[\w.-]+", text):
         problem = "looks like a name in Ollama, whose GGUF files cannot be fine-tuned"

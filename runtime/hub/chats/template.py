@@ -20,6 +20,8 @@ from diamond.runtime.hub.chats import sandbox
 TEMPLATE = "chat_template.jinja"
 FOR_TOOLS = "additional_chat_templates/tool_use.jinja"
 SETTINGS = "chat_template.json", "special_tokens_map.json", "tokenizer_config.json"
+# These files may have a template, and the first of them that has one counts.
+TEMPLATE_FILES = TEMPLATE, *reversed(SETTINGS)
 FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
 # The setting `template = plain` of a scheme's `data chats` block selects this template.
 # It suits a model that was never trained on conversations, and so has no special tokens

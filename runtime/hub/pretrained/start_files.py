@@ -65,9 +65,7 @@ def _compare_templates(
         prompt = "render", variables, [_QUESTION], None, True
         return [text for text, _ in renderer.call([*chats, prompt])]
 
-    # The files are in the order in which their templates take precedence.
-    names = template.TEMPLATE, *reversed(template.SETTINGS)
-    paths = (options.root / start / name for name in names)
+    paths = (options.root / start / name for name in template.TEMPLATE_FILES)
     files = {path.name: path.read_bytes() for path in paths if path.is_file()}
     (used_source, _), used_tokens = template.read_settings(used)
     (source, _), tokens = template.read_settings(files)
