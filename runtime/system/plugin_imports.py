@@ -36,9 +36,11 @@ class SiblingFinder:
         # A folder without `__init__.py` yields to any real module, as in Python.
         if spec is None or spec.origin is None or not self._is_importing():
             return None
-        if name in sys.stdlib_module_names:
-            warning = f"{spec.origin} hides Python's module `{name}`: rename it"
-            self.warn(as_warning(warning))
+        # A plugin that has got a private name leaves its own to the library.
+        if PRIVATE_PREFIX + name in sys.modules:
+            return None
+        if hidden := _describe_other_module(name, self.folder):
+            self.warn(as_warning(f"{spec.origin} hides {hidden} `{name}`: rename it"))
         return spec
 
     def _is_importing(self) -> bool:
@@ -52,6 +54,15 @@ class SiblingFinder:
             file = Path(frame.f_code.co_filename).resolve()
             return file.parent == self.folder or self.folder / package in file.parents
         return False
+
+
+def _describe_other_module(name: str, folder: Path) -> str | None:
+    """Says whose module has `name`, if there is one outside of `folder`."""
+    if name in sys.stdlib_module_names:
+        return "Python's module"
+    others = [entry for entry in sys.path if Path(entry).resolve() != folder]
+    spec = PathFinder.find_spec(name, others)
+    return "the installed module" if spec and spec.origin else None
 
 
 def add_folder(folder: Path, warn: Callable[[str], None]) -> None:

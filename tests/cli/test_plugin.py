@@ -140,6 +140,21 @@ def test_a_plugin_and_its_siblings_hide_no_module_from_others(
     assert files == {"codecs.py", "stringprep.py"}
 
 
+def test_a_plugin_can_import_the_library_whose_name_it_has(call, folder, monkeypatch):
+    for name in ("library", "_diamond_plugin_library", "other"):
+        monkeypatch.setitem(sys.modules, name, None)  # The test's end restores it.
+        del sys.modules[name]
+    (own := folder / "own").mkdir()
+    for name in ("library.py", "other.py"):
+        (folder / name).write_text("IS_LIBRARY = True\n")
+    (own / "other.py").touch()
+    (own / "library.py").write_text(f"import library, other\n{WORDS}")
+    code, _, err = call("check", "own.diamond", "--plugin", "own/library.py")
+    assert code == 0, err
+    assert sys.modules["library"].IS_LIBRARY
+    assert "other.py hides the installed module" in " ".join(err.split())
+
+
 def test_a_file_in_the_working_directory_hides_no_library_from_a_worker(
     folder, monkeypatch
 ):
