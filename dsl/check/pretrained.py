@@ -16,7 +16,7 @@ from diamond.dsl.check.imported import advise_import
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
-from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, Chats
+from diamond.dsl.vocabulary.data import CHAT_CONTEXT, Chats
 from diamond.dsl.vocabulary.hub.hugging_face import (
     CONFIG,
     find_differences,
@@ -100,7 +100,7 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
     model, is_set = scheme.model, ("model", "context") in ctx.spans
     if isinstance(scheme.data, Chats) and isinstance(model, Transformer) and not is_set:
         # The model's own default would cut most conversations.
-        model = replace(model, context=scheme.data.context or _CHAT_CONTEXT)
+        model = replace(model, context=scheme.data.context or CHAT_CONTEXT)
         scheme = replace(scheme, model=model)
     # Never read outside the scheme's directory. A legality rule reports such paths.
     if path is None or not isinstance(model, Transformer) or find_path_problem(path):

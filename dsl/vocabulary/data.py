@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.phases import Scheduled, join_phases
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
 
-_CHAT_CONTEXT = 512
+CHAT_CONTEXT = 512
 _IGNORED = -100  # the targets of `chats` outside the answers
 
 

@@ -16,7 +16,6 @@ import contextlib
 import errno
 import functools
 import math
-import os
 import shutil
 import threading
 import warnings
@@ -488,9 +487,13 @@ class CheckpointStore(CheckpointReader):
             f"{renamed.name}: {reason}"
         )
 
-    def list_quarantined(self) -> list[int]:
+    def list_quarantined(self, *, needs_manifest: bool = False) -> list[int]:
         """Returns the steps that `quarantine` has renamed, in ascending order."""
-        paths = self.directory.glob("step-*.damaged*")
+        paths = [
+            path
+            for path in self.directory.glob("step-*.damaged*")
+            if not (needs_manifest and unfinished.lacks_manifest(path))
+        ]
         numbers = (path.stem.removeprefix("step-") for path in paths)
         return sorted({int(number) for number in numbers if number.isdecimal()})
 

@@ -112,7 +112,9 @@ def describe_invitations(
             if is_offered and (invited := authority.offer(site, _choose_expiry())):
                 code = format_invitation(invited)
                 lines.append("or send it this privately, to run in the same folder:")
-                lines.append(format_join_line(code, run_dir=run_dir, site=site))
+                line = format_join_line(code, run_dir=run_dir, site=site)
+                # After a move back, the site has stored another address for this code.
+                lines.append(f"{line} --coordinator {shlex.quote(invited.address)}")
             continue
         subject = f"site {authority.label(site)}"
         words = ["diamondc", "invite", str(run_dir), "--site", str(site)]

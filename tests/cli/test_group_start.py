@@ -85,7 +85,8 @@ def test_a_site_hears_of_another_address_until_it_has_come_there(authority):
     for _ in range(2):
         text = describe(address="b.example:7")
         assert re.search(r"site 1 .* a.example:7; .*--coordinator b.example:7", text)
-        assert re.findall(CODE, text)[0] == with_address(codes[0], "b.example:7")
+        # The option overrides any that the site has given with this invitation before.
+        assert f"{with_address(codes[0], 'b.example:7')} --coordinator b.ex" in text
     authority.note_arrival(1)
     assert "site 1 " not in describe(address="b.example:7")
 

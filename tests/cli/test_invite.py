@@ -173,7 +173,13 @@ def test_it_says_what_an_empty_machine_would_cost_a_pipeline(call, tmp_path):
     (model := step.with_name("step-00000035")).mkdir()  # A final model is no copy.
     (model / "MANIFEST.json").write_text('{"meta": {}}')
     assert "copy of step 5; this invitation accepts that loss" in invite()
-    assert "another address accepts no loss" in invite("--address=b.example:7")
+    authority = Authority.open(tmp_path)
+    with authority._editing() as listing:  # The site has joined with that invitation.
+        listing.sites[1].certificate, listing.sites[1].is_new = "signed", True
+    invite()
+    assert not authority.list_accepted_losses()  # The new one has not been used.
+    for _ in range(2):
+        assert "another address accepts no loss" in invite("--address=b.example:7")
     revoked = " ".join(call("revoke", tmp_path, "--site=1")[2].split())
     assert "no whole copy of step 35, so all may go back" in revoked
     shutil.copytree(step, tmp_path / "last-copy/checkpoints" / model.name)

@@ -353,7 +353,7 @@ class Answers:
         return backup
 
     def _list_complete(self, backup: RecordBackup) -> list[CheckpointId]:
-        """Returns the checkpoints that count, and of which each stage is somewhere."""
+        """Returns the checkpoints for the record, or raises `IncompleteError`."""
         grid = SiteGrid(
             num_replicas=len(backup.gathered[SUMMARY]) // backup.num_stages,
             num_stages=backup.num_stages,
@@ -375,8 +375,19 @@ class Answers:
         # The sites' backups lack the checkpoint that was saved last.
         newest = max((x.step for x in valid or found), default=0)
         steps = StepRange(start + 1, newest)
-        if complete and (start >= last or self._accepted.covers(steps)):
+        # A crash amid that save would have left each site an earlier checkpoint.
+        num_holders = sum(bool(x.saved) for x in self._inventory.values())
+        is_cut_short = start >= last and num_holders == len(backup.gathered[SUMMARY])
+        if complete and (
+            start >= newest
+            or is_cut_short
+            or self._accepted.covers(steps, counts_change=False)
+        ):
             return complete
+        # Only the start finds out whether `--change` is meant for something else, so
+        # the record keeps the steps for it to judge.
+        if complete and self._accepted.covers(steps):
+            return [*complete, *(x for x in valid if x.step > start)]
         # Going on from an older one would delete the rest of this one.
         advice = "have each join with its old directory as --out"
         if complete:

@@ -303,7 +303,6 @@ def _serve(
             authority,
             accepted=accepted,
             note=progress.note,
-            is_rebuilt=options.rebuilds,
         )
         gateway = SiteGateway(
             scheme,

@@ -4,11 +4,13 @@ The sites' checkpoints do not fit their new stages, so all start from the copy.
 """
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.runtime.data.dataset import no_log
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.copies.store import CopyStore
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.cuts import is_recut
+from diamond.runtime.federation.state.growth import plan_served_start
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.storage.steps_at_risk import StepRange
 from diamond.runtime.system.notes import NoteFn, as_warning
@@ -40,7 +42,7 @@ def plan_recut(
     earlier = [x for x in record.saved if x.step < step]
     losses = []
     lost_steps = [x.step for x in record.archived]
-    if step < record.saved_step:
+    if step < last:
         count = format_count(last - step, "step")
         losses.append(f"the {count} after step {step:,} (up to step {last:,})")
         lost_steps += [step + 1, last]
@@ -53,7 +55,8 @@ def plan_recut(
         steps = ", ".join(str(x.step) for x in record.archived)
         losses.append(f"the steps that the sites have archived ({steps})")
     if lost := " and ".join(losses):
-        if not accepted.covers(span := StepRange(min(lost_steps), max(lost_steps))):
+        span = StepRange(min(lost_steps), max(lost_steps))
+        if not accepted.covers(span, counts_change=_changes_only_cut(spec, record)):
             raise SetupError(
                 f"{problem}, which lacks {lost}: {advice} add `{accepted.ask(span)}` "
                 "to do without"
@@ -63,3 +66,13 @@ def plan_recut(
     record.saved = [*(x for x in earlier if x.step in copied), checkpoint]
     record.archived = []  # No branch could start from the former stages.
     record.ordered_step = 0
+
+
+def _changes_only_cut(spec: PipelineSpec, record: Record) -> bool:
+    """Returns whether the run could go on without `--change`, but for any loss."""
+    run_dir = spec.job.store.run.path
+    try:
+        plan_served_start(spec, record, run_dir, may_change=False, note=no_log)
+    except SetupError:
+        return False
+    return True

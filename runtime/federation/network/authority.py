@@ -268,7 +268,9 @@ class Authority:
             entry.use = "spent"
             is_move = entry.address not in ("", str(target))
             entry.gives_up = list(gives_up) if gives_up and not is_move else []
-            entry.address = str(target)
+            # A site that has joined before has moved only once it arrives there.
+            if not entry.certificate:
+                entry.address = str(target)
         invited = self._make_invitation(listing, site, str(target), secret)
         return format_invitation(invited)
 
@@ -419,7 +421,7 @@ class Authority:
         return {
             site: StepRange(*entry.gives_up)
             for site, entry in self._read().sites.items()
-            if entry.is_new and entry.gives_up
+            if entry.is_new and entry.gives_up and not entry.invited
         }
 
     def mark_saved(self, sites: Collection[int]) -> None:

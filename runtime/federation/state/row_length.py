@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
-from diamond.dsl.vocabulary.data import _CHAT_CONTEXT
+from diamond.dsl.vocabulary.data import CHAT_CONTEXT
 from diamond.runtime.data.old_formats import Rules
 from diamond.runtime.failures import SetupError
 
@@ -54,7 +54,7 @@ def resize_rows(
         return summary
     length = model.context
     if isinstance(data, Chats):
-        usual = min(length, _CHAT_CONTEXT) if rules.misreads_chats else length
+        usual = min(length, CHAT_CONTEXT) if rules.misreads_chats else length
         length = data.context or usual
     layouts = summary["shapes"].items()
     shapes = {name: [dtype, [shape[0], length]] for name, (dtype, shape) in layouts}

@@ -121,9 +121,6 @@ class SavedWork:
         accepted: What the command's options accept. That counts only until the next
             checkpoint, since the command may then run on for days.
         note: Receives messages for the user.
-        is_rebuilt: Whether the user has passed `--rebuild`. Only then does `--change`
-            cover steps that the record lacks, since sites tell of those before their
-            data shows whether `--change` is meant for something else.
     """
 
     def __init__(
@@ -133,13 +130,11 @@ class SavedWork:
         *,
         accepted: AcceptedLosses,
         note: NoteFn,
-        is_rebuilt: bool = False,
     ) -> None:
         self._record = record
         self._authority = authority
         self._accepted = accepted
         self._note = note
-        self._is_rebuilt = is_rebuilt
         self._new_at_start = set(authority.list_accepted_losses())
 
     def review(self, site: int, inventory: Inventory) -> None:
@@ -173,7 +168,8 @@ class SavedWork:
             f"has saved step {max(unknown):,}, which this coordinator does not know"
         )
         steps = StepRange(min(unknown), max(unknown))
-        if not self._accepted.covers(steps, counts_change=self._is_rebuilt):
+        # It is not known yet whether `--change` is meant for other data.
+        if not self._accepted.covers(steps, counts_change=False):
             raise ValueError(
                 f"{problem}: to go on from it, restore a newer backup, or serve with "
                 "--rebuild and another --out, to which any sites that have trained on "

@@ -228,12 +228,13 @@ class SiteStore:
     def list_announced(self) -> list[CheckpointId]:
         """Returns `list_histories`, with the later steps that were found damaged.
 
-        The coordinator would otherwise wait for the directory that has those steps.
+        The coordinator would otherwise wait for the directory that has those steps. It
+        must do so for one without a manifest, whose copy may just be incomplete.
         """
         intact = self.list_histories()
         last = max((x.step for x in intact), default=0)
-        damaged = (step for step in self.checkpoints.list_quarantined() if step > last)
-        return [*intact, *(CheckpointId(step, DAMAGED) for step in damaged)]
+        damaged = self.checkpoints.list_quarantined(needs_manifest=True)
+        return [*intact, *(CheckpointId(x, DAMAGED) for x in damaged if x > last)]
 
     def restore(self, step: int, *, skips_exchanges: bool = False) -> State:
         """Returns the state of a saved step, or the initial one for step 0.

@@ -23,8 +23,8 @@ import numpy as np
 from diamond.dsl.check.pretrained_files import find_other_format
 from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import (
-    _CHAT_CONTEXT,
     _IGNORED,
+    CHAT_CONTEXT,
     get_variables,
     is_built_in_template,
 )
@@ -183,9 +183,9 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
     root, model, log = options.root, options.model, options.log
     is_old, usual = (
         options.rules.misreads_chats,
-        getattr(model, "context", _CHAT_CONTEXT),
+        getattr(model, "context", CHAT_CONTEXT),
     )
-    context = config.context or (min(usual, _CHAT_CONTEXT) if is_old else usual)
+    context = config.context or (min(usual, CHAT_CONTEXT) if is_old else usual)
     if folder := find_folder(model, root):
         folder.check_source("chats")
         if config.context not in (None, context := folder.length):

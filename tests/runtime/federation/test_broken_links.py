@@ -51,7 +51,9 @@ def test_a_run_ends_with_its_model_although_no_connection_lasts(study, monkeypat
     count_pieces = lose_connection_once(monkeypatch, "receiving weights")
     invite = Authority.invite
     with BreakingLink(int(study.address.split(":")[1]), 30_000) as link:
-        monkeypatch.setattr(Authority, "invite", lambda *x: invite(*x, link.address))
+        monkeypatch.setattr(
+            Authority, "invite", lambda *x, **named: invite(*x, link.address, **named)
+        )
         study.assert_equal_to_simulation(study.train())
     assert link.num_breaks >= 5
     assert not study.coordinator.count("rolling back")

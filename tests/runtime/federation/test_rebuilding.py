@@ -74,8 +74,8 @@ def remain(saved, recorded, history, **fields):
     return Inventory("run", 0, saved, news | {"time": float(ord(history))} | fields)
 
 
-def rebuild(run, *answers, min_sites=None, given_up=()):
-    accepted = AcceptedLosses(run.path, given_up)
+def rebuild(run, *answers, min_sites=None, given_up=(), may_change=False):
+    accepted = AcceptedLosses(run.path, given_up, may_change=may_change)
     heard = Answers(4, min_sites, lambda *sites: str(sites), accepted)
     for site, inventory in enumerate(answers):
         heard.add(site, inventory)
@@ -121,6 +121,7 @@ def test_neither_an_empty_nor_a_stale_site_decides_the_start(run):
         ([stale, stale, fresh, EMPTY], "a part of the checkpoint of step 8"),
         ([fresh, fresh, fresh, replace(fresh, run="other")], "different runs"),
         ([fresh, fresh, fresh, replace(fresh, restarts=1)], "different runs"),
+        ([stale, stale, just_saved, EMPTY], "lack a part .* step 8.*--give-up 5-8"),
     ]:
         with pytest.raises(IncompleteError, match=problem):
             rebuild(run, *answers)
@@ -131,6 +132,8 @@ def test_neither_an_empty_nor_a_stale_site_decides_the_start(run):
     assert rebuild(run, fresh, fresh, min_sites=2).saved == [OLD, NEW]
     lost = [StepRange(OLD.step + 1, NEW.step)]
     assert rebuild(run, stale, stale, fresh, EMPTY, given_up=lost).saved == [OLD]
+    # Only the start can tell whether `--change` is meant for other settings or data.
+    assert rebuild(run, stale, stale, fresh, EMPTY, may_change=True).saved == [OLD, NEW]
 
 
 @pytest.mark.parametrize(

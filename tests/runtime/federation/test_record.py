@@ -124,7 +124,7 @@ def test_a_site_without_a_backup_is_judged_by_its_steps(run, restarts, saved, is
 def test_only_a_sites_own_and_later_backup_replaces_the_record(coordinator):
     inventory = coordinator.tell(LATEST)
     with pytest.raises(ValueError, match="does not know"):
-        coordinator.open(BACKUP, is_rebuilt=True).review(1, inventory)
+        coordinator.open(BACKUP).review(1, inventory)
     known = replace(inventory, saved=LATEST.list_checkpoints())
     coordinator.open(LATEST).review(0, known)
     assert not is_behind(LATEST, coordinator.tell(LATEST, revision=0, starts=[]))

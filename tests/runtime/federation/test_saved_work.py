@@ -36,7 +36,7 @@ from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.schedule import TrainingSchedule
 
 STAGES = [[0], [1]]
-ANY_LOSS = mock.Mock(covers=lambda steps: True)
+ANY_LOSS = mock.Mock(covers=lambda *_, **__: True)
 LOST = StepRange(6, 35)
 
 
@@ -146,7 +146,6 @@ def test_a_site_keeps_steps_that_cannot_be_taken(coordinator, record, changed):
     for may_change in (False, True):
         with pytest.raises(ValueError, match=r"--rebuild.*-up \d+-35.*new invitation"):
             coordinator.open(record, may_change=may_change).review(0, inventory)
-    coordinator.open(record, may_change=True, is_rebuilt=True).review(0, inventory)
     coordinator.open(record, LOST).review(0, inventory)
 
 

@@ -68,6 +68,16 @@ def test_a_step_outlasts_a_kill_while_it_is_replaced(open_store):
     assert open_store(describe(0)).list_histories() == parse_ids("2a")
 
 
+def test_a_step_that_has_only_lost_its_manifest_is_not_called_damaged(open_store):
+    """The other stages would otherwise give it up, although it can be restored."""
+    store = open_store(describe(0))
+    for step, name in [(2, manifest.NAME), (4, "other")]:
+        folder = store.checkpoints.path(step).with_suffix(".damaged")
+        (folder / "state").mkdir(parents=True)
+        (folder / name).touch()
+    assert store.list_announced() == [CheckpointId(2, DAMAGED)]
+
+
 def test_a_step_is_never_replaced_in_the_background(open_store, monkeypatch):
     """Its backup would be gone by the time that the write fails."""
     store = open_store(describe(0))

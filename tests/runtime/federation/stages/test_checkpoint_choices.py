@@ -334,6 +334,7 @@ def test_a_rollback_deletes_later_copies_but_no_final_model(tmp_path):
         ("5a", False, None, "5a"),
         ("4a 5a", True, "lacks step 2", "4a 5a"),
         ("2a 4a", True, "lacks the 1 step after", "2a 4a"),
+        ("2a 4a 5a", True, "up to step 6", "2a 4a 5a"),
     ],
 )
 def test_a_new_cut_needs_consent_only_for_a_loss(
@@ -347,9 +348,11 @@ def test_a_new_cut_needs_consent_only_for_a_loss(
     record = Record(
         meta={"fields": {"blocks of the stages": "1, 2"}}, saved=parse_ids("2a 4a 5a")
     )
+    record.ordered_step = 6 if problem == "up to step 6" else 0
     (tmp_path / "sites").mkdir()
 
-    def serve(may_change):
+    def serve(may_change, refusal=None):
+        monkeypatch.setattr(recut, "plan_served_start", mock.Mock(side_effect=refusal))
         accepted = AcceptedLosses(tmp_path, may_change=may_change)
         recut.plan_recut(spec, record, accepted, note=print)
 
@@ -357,5 +360,8 @@ def test_a_new_cut_needs_consent_only_for_a_loss(
     for may_change in (True, True, False) if problem else ():
         with pytest.raises(SetupError, match=problem):
             serve(may_change)
+    if problem:
+        with pytest.raises(SetupError, match=problem):
+            serve(may_change=True, refusal=SetupError("the rate has changed"))
     serve(may_change=bool(problem))
     assert record.saved == parse_ids(saved)
