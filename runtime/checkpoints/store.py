@@ -16,6 +16,7 @@ import contextlib
 import errno
 import functools
 import math
+import os
 import shutil
 import threading
 import warnings
