@@ -2,11 +2,12 @@
 
 import math
 import shutil
+import signal
 from functools import partial
 
 import pytest
 
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.federation.coordinator.save_policy import SavePolicy
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.replicas.model_store import ModelStore
@@ -132,6 +133,17 @@ def test_a_run_goes_on_from_a_fetched_copy(tmp_path, monkeypatch, lost, left_out
     restore(group.run_dir)
     with pytest.raises(SetupError, match="add --rebuild"):
         group.serve()
-    group.train(rebuilds=True, may_change=True)
+
+    def stop_when_asked(text):
+        note(text)
+        if "--give-up 3-" in text:
+            signal.raise_signal(signal.SIGINT)
+
+    futures, note = group.start_sites(), group.coordinator.note
+    with monkeypatch.context() as patch, pytest.raises(RunInterruptedError):
+        patch.setattr(group.coordinator, "note", stop_when_asked)
+        group.serve(rebuilds=True)
+    group.serve(rebuilds=True, may_change=True)
+    assert [x.result(PATIENCE).steps for x in futures] == [9, 9]
     assert find_last_start(group) == 2
     group.assert_equal_to_launch(group.text)
