@@ -180,10 +180,11 @@ def read_status(run_dir: Path) -> RunStatus:
     with wrap_os_errors(f"{run_dir} cannot be read"):
         owner, supervisor = find_owner(run_dir), find_owner(run_dir, RESTART_LOCK)
         records = _read_last_records(run.metrics)
-        evaluations = extract_evaluations(
-            _read_last_records(run.metrics, EVALUATION_KEYS)
-        )
-        evaluations = evaluations or _read_initial_evaluation(run)
+        # After other data, there may be no evaluation yet, and that of step 0 is stale.
+        if evaluated := _read_last_records(run.metrics, EVALUATION_KEYS):
+            evaluations = extract_evaluations(evaluated)
+        else:
+            evaluations = _read_initial_evaluation(run)
         changes = _read_changes(run)
         members: list[MemberStatus] = []
         reported_step = 0

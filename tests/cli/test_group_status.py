@@ -154,6 +154,17 @@ def test_a_report_has_the_losses_and_the_changes_of_earlier_starts(group):
     assert "Settings changed after step 2: train.clip." in report.warnings
 
 
+def test_other_data_does_not_bring_back_the_untrained_model_s_loss(group, call):
+    (run := RunDirectory(group.folder)).write_info("tiny", 7, None, 6)
+    records = [
+        {"step": 0, "initial_evaluation": {"loss": 1.975}},
+        {"step": 2, "changed": ["data contents"], "restarts_comparison": True},
+    ]
+    for count in (1, 2):
+        run.metrics.write_text("".join(json.dumps(x) + "\n" for x in records[:count]))
+        assert ("1.975" in call("status", group.folder)[1]) == (count == 1)
+
+
 def test_a_report_names_a_changed_clause_but_no_file_of_the_data(group):
     (run := RunDirectory(group.folder)).write_info("tiny", 7, None, 6)
     clause = "replicas over site: compression"

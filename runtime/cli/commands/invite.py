@@ -6,6 +6,7 @@ coordinator and proves that it may take part.
 
 import contextlib
 import shlex
+import sys
 import time
 from pathlib import Path
 
@@ -86,8 +87,9 @@ def invite(
     print_note(time.strftime("it expires on %Y-%m-%d %H:%M UTC", time.gmtime(expires)))
     if needs := explain_join_lines(run):
         print_note("without a Python environment, the site runs:")
-        # A wrapped command could not be pasted.
-        click.echo(format_join_line("INVITATION", run_dir=run, site=site), err=True)
+        # A log should not get the secret, and a wrapped command could not be pasted.
+        code = invitation if sys.stderr.isatty() else "INVITATION"
+        click.echo(format_join_line(code, run_dir=run, site=site), err=True)
         print_note(needs)
     if risk:
         is_accepted = authority.accepts_loss(site)

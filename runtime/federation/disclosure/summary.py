@@ -156,7 +156,8 @@ def _describe_upload(
     if whole_run:
         _, period = whole_run.copies
         if period and (count := _count_seconds(spec, whole_run) / period) < math.inf:
-            total = format_bytes(training + size * math.ceil(count))
+            num_copies = math.ceil(count) + spec.copies_last_step
+            total = format_bytes(training + size * num_copies)
             return f"{text}, or {total} with all copies of checkpoints"
     return f"{text}, and {format_bytes(size)} for each copy of a checkpoint"
 

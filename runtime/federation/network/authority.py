@@ -375,7 +375,8 @@ class Authority:
                         raise RefusedError(
                             "this invitation has been used already; join with the "
                             "same folder and --out as before, unless a `join` runs "
-                            "there, and ask for a new invitation only if that is lost"
+                            "there; only if that is lost, the site needs a new one "
+                            f"from `diamondc invite RUN --site {site}`"
                         )
                 usable = entry.used if entry.use == "returned" else entry.invited
                 if usable == digest and 0 < entry.expires < time.time():

@@ -249,6 +249,11 @@ class PipelineSpec(RunSpec):
         every = self.session.scheme.train.evaluate
         return step >= self.num_steps or crosses_multiple(step - 1, step, every)
 
+    @property
+    def copies_last_step(self) -> bool:
+        """Whether a stage of the last step would otherwise be on one disk alone."""
+        return self.num_replicas == 1 or bool(self.quorum)
+
     def count_suppliers(self) -> int:
         """Returns the number of replicas whose mean is the final model.
 

@@ -16,8 +16,8 @@ from diamond.runtime.system.notes import as_warning
 
 def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
     """Returns once the copy is stored, or warns that the sites cannot supply it."""
-    if spec.num_replicas > 1 and not spec.quorum:
-        return  # Each stage of that step is on several disks.
+    if not spec.copies_last_step:
+        return
     gateway = handover.gateway
     collector = CopyCollector(
         spec, gateway, choose_best=lambda steps: None, copy_every=0, is_last=True

@@ -2,15 +2,18 @@
 
 import json
 import shutil
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import diamond
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
 from diamond.runtime.cli.next_steps import print_next_steps
 from diamond.runtime.failures import DataError
 from diamond.runtime.federation.copies.adapters import AdapterStore
+from diamond.runtime.federation.disclosure import summary
 from diamond.runtime.federation.disclosure.stages import (
     count_sent_bytes,
     list_stage_disclosures,
@@ -134,6 +137,13 @@ def test_a_site_refuses_what_the_scheme_has_not_trained(spec):
 def test_the_consent_names_the_adapters(spec):
     text = summarize_stage(spec, 1, "example.org:1", ())
     assert "every site gets all adapters at the end: 1.56 KiB" in text
+
+
+def test_the_consent_counts_the_copy_of_the_last_step(spec, monkeypatch):
+    monkeypatch.setattr(summary, "_count_seconds", lambda *_: 90)
+    text = summary._describe_upload(spec, 1, mock.Mock(copies=(0, 60)), has_copies=True)
+    total = count_sent_bytes(spec, 1) + 3 * summary.count_copy_bytes(spec, 1)
+    assert f"or {format_bytes(total)} with all copies" in text
 
 
 def test_the_consent_to_other_data_counts_only_its_steps(spec, monkeypatch):
