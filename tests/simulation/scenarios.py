@@ -287,6 +287,17 @@ _COMMANDS = {
         best_step=12,
         second_round=SecondRound(victim=2),
     ),
+    "second_round_without_a_last_copy": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "stores step 6",
+        "fetching the model from site 1",
+        (faults.delete_checkpoints, "site1"),
+        "the last step, 8, has no copy here",
+        "has the model of step 4",
+        "site 1 gets its stage of step 6 from the copy",
+        starts=[0, 6],
+        second_round=SecondRound(victim=2),
+    ),
     "moved_run_with_an_own_site": _write(
         TWO_STAGES,
         "records step 8",

@@ -169,6 +169,17 @@ class CopyStore:
             self._refresh()
         return checkpoint in self.copies
 
+    def preserve_newest(self, model_step: int) -> None:
+        """Puts the newest copy apart, if the final model of a step would displace it.
+
+        Until the last step is copied, a run that loses a disk depends on that copy.
+        """
+        for newest in self.copies[-1:]:
+            is_displaced = newest.step >= model_step
+            is_apart = newest in read_checkpoint_ids(self._last)
+            if is_displaced and not is_apart and self.verify(newest):
+                copy_checkpoint(self.checkpoints.path(newest.step), self._run.last_copy)
+
     def adopt_as_model(self, checkpoint: CheckpointId) -> bool:
         """Lets an intact copy stand in for the final model, if there is such a copy."""
         if not self.verify(checkpoint):
@@ -220,4 +231,5 @@ class CopyStore:
         for checkpoint, store in self._stores.items():
             if checkpoint.step > step:
                 store.discard(checkpoint.step)
+        self._last.discard_after(step)  # A copy may be in both folders.
         self._refresh()
