@@ -1,4 +1,4 @@
-"""Plays drawn stories of faults against the real `serve` and `join`.
+"""Plays drawn stories of faults against the real commands of a served run.
 
     python -m tests.simulation 0:200    # counts the faults and recoveries of 200 seeds
     python -m tests.simulation 17       # tells the story of one

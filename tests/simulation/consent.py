@@ -4,11 +4,13 @@ It reads only what the commands print and what the disks have, and so knows noth
 the product's own view of consent.
 
 1. A start gives up a saved step only if a command has printed that step, and a person
-   has then accepted its loss, by sending that command's invitation or with `--give-up`.
-   Whoever passes `--change`, or sends an invitation of `serve`, accepts nothing.
+   has then accepted its loss: by sending that command's invitation, with `--give-up`,
+   or with a `--change` that has no other purpose. Whoever revokes a site, changes a
+   setting or sends an invitation of `serve` accepts nothing.
 2. That does not apply to a step that is rotated out, to one whose last instance is
    damaged, to one that never was whole, and to one of which no disk knows any more.
-3. The step that `status` or `invite` calls safe from a lost stage is so on the disks.
+3. The step that `status`, `invite` or `revoke` calls safe from a lost stage is so on
+   the disks. A command that names no risk calls the last step safe.
 """
 
 import json
@@ -92,22 +94,37 @@ class Consent:
     def note_options(self):
         """Notes what the person accepts who is starting `serve`."""
         for steps in self._coordinator.given_up:
-            self._accepted |= self._offered & self._select(steps)
+            self.accept_offer(steps)
+
+    def accept_offer(self, steps):
+        """Accepts the loss of some steps, as far as `serve` has named them."""
+        self._accepted |= self._offered & self._select(steps)
 
     def read_invitation(self, command, survey):
         """Accepts the loss that `invite` has warned of, and checks what it leaves."""
         warnings = " ".join(x for x in command.notes if x.startswith("warning"))
-        steps = read_steps_at_risk(warnings)
+        steps = self._read_risk("invite", warnings, survey)
         if not re.search("accepts no loss|ask first", warnings):
             self._accepted |= self._select(steps)
-        if steps:
-            self._world.note_recovery("`invite` warns of a loss")
-        last = max((x.step for x in survey.find_recorded()), default=0)
-        self._check_safe("invite", steps.start - 1 if steps else last, survey)
+
+    def read_revocation(self, command, survey):
+        if command.output.startswith("revoked"):
+            self._read_risk("revoke", " ".join(command.notes), survey)
 
     def read_status(self, command, survey):
         if match := _COPY.search(command.text):
             self._check_safe("status", int(match[1]), survey)
+        elif re.search(r"\bfinished\b", command.output):
+            remark = " ".join(re.findall("in another round.*", command.text))
+            self._read_risk("status", remark, survey)
+
+    def _read_risk(self, name, warning, survey):
+        """Returns the steps that a warning names, and checks that the rest is safe."""
+        if steps := read_steps_at_risk(warning):
+            self._world.note_recovery(f"`{name}` warns of a loss")
+        last = max((x.step for x in survey.find_recorded()), default=0)
+        self._check_safe(name, steps.start - 1 if steps else last, survey)
+        return steps
 
     def _check_safe(self, name, step, survey):
         # The coordinator cannot know of other replicas' losses, or of unseen damage.

@@ -238,6 +238,27 @@ def replace_site(strike):
         strike.invariants.accept_losses()
 
 
+def revoke_site(strike):
+    """The site keeps its directory, and is invited again once it has been refused."""
+    # Under masks, no other key could take the place of this one.
+    if strike.coordinator.is_listening and not strike.coordinator.settings.is_masked:
+        strike.tell(f"{strike.site.host} is revoked by mistake")
+        strike.operator.revoke(strike.site)
+
+
+def revoke_lost_site(strike):
+    """On a terminal, the next `serve` makes an invitation, which accepts no loss."""
+    site = strike.site
+    if strike.coordinator.is_listening and strike.invariants.can_lose(site.host):
+        strike.tell(f"{site.host} loses its disk, and is revoked before a restart")
+        with site.held():
+            site.wipe()
+            site.invitation = None
+            strike.invariants.accept_losses()
+            strike.operator.revoke(site)
+            strike.coordinator.kill()
+
+
 def delete_checkpoints(strike):
     """Unlike a new machine, this site still has its key."""
     site = strike.site
@@ -493,6 +514,8 @@ REPAIRS = [
     damage_copy,
     damage_record,
     replace_site,
+    revoke_site,
+    revoke_lost_site,
     delete_checkpoints,
     move_directory,
     listen_elsewhere,

@@ -20,6 +20,7 @@ MAX_IDLE_SECONDS = 1200.0
 MAX_SECONDS = 10 * MAX_IDLE_SECONDS
 # A person may take this long over a loss, and another may invite the site meanwhile.
 MAX_THINKING_SECONDS = 20.0
+CHANGES = "change_rate", "change_data", "describe_other_data", "cut_anew"
 _INVITATION = re.compile(r"diamond\d_\w+")
 _MOVE = re.compile(r"site (\d+) knows this machine by .*`--coordinator (\S+)`")
 
@@ -97,6 +98,15 @@ class Operator:
             self._consent.read_status(command, self.invariants.survey())
 
         self._type("status", self.coordinator.run_dir, check=check)
+
+    def revoke(self, site):
+        self._revoke("revoke", self.coordinator.run_dir, "--site", site.number)
+
+    def _revoke(self, *words):
+        def check(command):
+            self._consent.read_revocation(command, self.invariants.survey())
+
+        self._type(*words, check=check)
 
     def _type(self, *words, **options):
         """Runs a brief command, which only a fault at the coordinator may thwart."""
@@ -187,6 +197,13 @@ class Operator:
     def _give_up(self, steps):
         world = self.world
         world.require(world.has_struck(*LOSSES), "a loss is offered without cause")
+        # Some people try the option of earlier versions first.
+        is_plain = not (world.has_struck(*CHANGES) or self.coordinator.may_change)
+        if world.story.prefers_change and is_plain:
+            world.note_recovery("--change is passed for a loss")
+            self._consent.accept_offer(steps)
+            self._add_change()
+            return
         world.note_recovery("--give-up is passed as advised")
         self.coordinator.given_up.append(steps)
 
@@ -266,7 +283,7 @@ class Operator:
         self.world.note_recovery("a refused site is invited again")
         site.invitation = None
         if site.is_own:  # Only a revocation makes `serve` invite this one anew.
-            self._type("revoke", self.coordinator.run_dir, "--site", site.number)
+            self.revoke(site)
 
     def _reclaim_own_site(self, coordinator):
         """Moves the own site's directory if the error says so, or else revokes it."""
@@ -275,7 +292,7 @@ class Operator:
             self.world.note_recovery("the own site's directory is moved as advised")
             return
         self.world.note_recovery("the own site is revoked as advised")
-        self._type(*shlex.split(re.search("`diamondc (revoke .*?)`", error)[1]))
+        self._revoke(*shlex.split(re.search("`diamondc (revoke .*?)`", error)[1]))
 
     def _move_own_site(self):
         """Returns whether it has moved an own site's directory beside the run's."""
@@ -317,11 +334,12 @@ class Operator:
         coordinator.serves_former_cut = not coordinator.serves_former_cut
 
     def _pass_change(self, machine):
-        is_explained = self.world.has_struck(
-            "change_rate", "change_data", "describe_other_data", "cut_anew"
-        )
+        is_explained = self.world.has_struck(*CHANGES)
         self.world.require(is_explained, "--change is asked for without cause")
         self.world.note_recovery("--change is passed as advised")
+        self._add_change()
+
+    def _add_change(self):
         self.coordinator.may_change = True
         self.world.scheduler.spawn(self._omit_change_later)
 

@@ -26,6 +26,7 @@ _DISK_ERRORS = "fill_disk", "a read fails"
 LOSSES = (
     *("damage_checkpoint", "replace_site", "forget_checkpoints", "restore_site"),
     *("cut_anew", "lose_all_but_copy", "delete_checkpoints", "lose_disk_after_the_end"),
+    "revoke_lost_site",
 )
 # A run outlives most of its own bugs by trying again, and then only warns. So each of
 # these needs one of the faults that can cause it.

@@ -107,6 +107,7 @@ class Story:
         stays: Whether the run is served with --stay.
         own_site: The value of --site, if any.
         has_terminal: Whether the commands print to a terminal, and not to a log.
+        prefers_change: Whether people try to accept a loss with --change.
         hub_failure_rate: The share of the requests to the Hub that go wrong.
         second_round: How the run goes on after its end, if it does.
         faults: Those of a drawn story.
@@ -125,6 +126,7 @@ class Story:
     stays: bool = False
     own_site: int | None = None
     has_terminal: bool = False
+    prefers_change: bool = False
     hub_failure_rate: float = 0.0
     second_round: SecondRound | Branch | None = None
     faults: tuple[Fault, ...] = ()
@@ -172,7 +174,7 @@ def draw_story(seed):
     # With few kinds in a story, the same ones meet repeatedly.
     kinds = draw.sample(faults.OUTAGES, 3) + draw.sample(faults.REPAIRS, 3)
     if draw.random() < 0.5:
-        kinds.append(faults.replace_site)
+        kinds.append(draw.choice([faults.replace_site, faults.revoke_lost_site]))
     if draw.random() < 0.3:
         kinds += [faults.fail_read, faults.fail_read_at_start]
     own_site = draw.choice([None, None, None, 0, 1])
@@ -213,6 +215,7 @@ def draw_story(seed):
         own_site=own_site,
         has_terminal=draw.random() < 0.5,
         hub_failure_rate=draw.choice([0.0, 0.3, 0.3]),
+        prefers_change=draw.random() < 0.4,
         second_round=second_round,
         faults=tuple(drawn),
     )
