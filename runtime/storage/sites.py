@@ -63,7 +63,15 @@ def list_archived_at_sites(run_dir: Path) -> list[int]:
 
 def peek_at_record(run_dir: Path) -> dict[str, Any]:
     """Returns the unchecked fields of a coordinator's record, if it is readable."""
-    with contextlib.suppress(OSError, ValueError, TypeError):
+    with contextlib.suppress(OSError):
+        return read_record_fields(run_dir)
+    return {}
+
+
+def read_record_fields(run_dir: Path) -> dict[str, Any]:
+    """Like `peek_at_record`, but raises `OSError` if an existing file is unreadable."""
+    missing = FileNotFoundError, NotADirectoryError
+    with contextlib.suppress(*missing, ValueError, TypeError):
         data = files.read_regular(run_dir, RECORD_FILE, MAX_RECORD_BYTES)
         return check_type(dict, parse_json(data))
     return {}

@@ -6,11 +6,17 @@ more than was shown. `federation/state/saved_work.py` has the rule.
 
 import contextlib
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.storage.masks import read_masks
 from diamond.runtime.storage.run_layout import COPIED_REPLICA, RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD, peek_at_record
+from diamond.runtime.storage.sites import (
+    BLOCKS_FIELD,
+    RECORD_FILE,
+    peek_at_record,
+    read_record_fields,
+)
 from diamond.runtime.storage.untrusted_json import check_type
 
 
@@ -40,10 +46,12 @@ class Risk(NamedTuple):
     Attributes:
         steps: The most that is then given up.
         cost: Says so, as a clause.
+        is_single_pipeline: Whether each site is the only one with its stage.
     """
 
     steps: StepRange
     cost: str
+    is_single_pipeline: bool
 
     def describe(self, subject: str) -> str:
         """Returns a warning about `subject`, such as "site 1"."""
@@ -63,7 +71,10 @@ def find_copied_step(run: RunDirectory) -> int | None:
 
 def read_last_step(run_dir: Path) -> int:
     """Returns the newest step that a coordinator's sites may have saved, or 0."""
-    record = peek_at_record(run_dir)
+    return _get_last_step(peek_at_record(run_dir))
+
+
+def _get_last_step(record: dict[str, Any]) -> int:
     with contextlib.suppress(LookupError, TypeError, ValueError):
         steps = [step for step, _ in record["saved"]]
         steps.append(record.get("ordered_step", 0))
@@ -71,9 +82,7 @@ def read_last_step(run_dir: Path) -> int:
     return 0
 
 
-def is_single_pipeline(run_dir: Path) -> bool:
-    """Returns whether each of a coordinator's sites is the only one with its stage."""
-    record = peek_at_record(run_dir)
+def _is_single_pipeline(record: dict[str, Any]) -> bool:
     with contextlib.suppress(LookupError, TypeError):
         # Only a pipeline that has replicas records its `hosts`.
         return BLOCKS_FIELD in record["meta"]["fields"] and not record.get("hosts")
@@ -81,12 +90,19 @@ def is_single_pipeline(run_dir: Path) -> bool:
 
 
 def find_risk(run_dir: Path) -> Risk | None:
-    """Returns what a site of a coordinator's run may cost, or None if nothing."""
-    last = read_last_step(run_dir)
+    """Returns what a site of a coordinator's run may cost, or None if nothing.
+
+    Raises:
+        SetupError: If the record cannot be read, since silence would mean no risk.
+    """
+    path = run_dir / RECORD_FILE
+    with wrap_os_errors(f"the steps at risk are unknown, as {path} cannot be read"):
+        record = read_record_fields(run_dir)
+    last = _get_last_step(record)
     copied = find_copied_step(RunDirectory(run_dir)) or 0
-    if not peek_at_record(run_dir).get("saved") or copied >= last:
+    if not record.get("saved") or copied >= last:
         return None
-    if is_single_pipeline(run_dir):
+    if is_single_pipeline := _is_single_pipeline(record):
         # A later copy may still be arriving, and may have this site's part already.
         cost = f"all may go back to the copy of step {copied:,}"
         if not copied:
@@ -105,4 +121,4 @@ def find_risk(run_dir: Path) -> Risk | None:
             f"the run goes on from step {last:,} if another replica has it, and "
             "otherwise gives it up for the newest step that one has"
         )
-    return Risk(StepRange(copied + 1, last), cost)
+    return Risk(StepRange(copied + 1, last), cost, is_single_pipeline)

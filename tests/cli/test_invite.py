@@ -18,7 +18,7 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.storage.lock import find_owner
-from diamond.runtime.storage.sites import BLOCKS_FIELD
+from diamond.runtime.storage.sites import BLOCKS_FIELD, RECORD_FILE
 from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.training.saving.run_directory import open_run
 
@@ -155,6 +155,17 @@ def test_a_site_keeps_its_name_and_an_invitation_has_an_end(
     assert "site 1 is `Oslo`" in call("invite", tmp_path, "--site=0", "--name=oslo")[2]
     assert "printable" in call("invite", tmp_path, "--site=0", "--name=a\nb")[2]
     assert call("revoke", tmp_path, "--site=1")[1] == "revoked site 1 (Oslo)\n"
+
+
+@pytest.mark.parametrize("command", ["invite", "revoke"])
+def test_an_unreadable_record_is_not_taken_for_one_without_risk(
+    call, tmp_path, command
+):
+    serve(tmp_path).invite(1, None, None, 2**31)
+    (tmp_path / RECORD_FILE).mkdir()
+    exit_code, _, message = call(command, tmp_path, "--site=1")
+    assert exit_code
+    assert "the steps at risk are unknown" in message
 
 
 def test_it_says_what_an_empty_machine_would_cost_a_pipeline(call, tmp_path):

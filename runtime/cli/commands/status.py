@@ -14,11 +14,8 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
-from diamond.runtime.storage.steps_at_risk import (
-    find_risk,
-    is_single_pipeline,
-    read_last_step,
-)
+from diamond.runtime.failures import SetupError
+from diamond.runtime.storage.steps_at_risk import find_risk, read_last_step
 
 if TYPE_CHECKING:
     from diamond.runtime.monitoring.status import RunStatus
@@ -122,12 +119,12 @@ def _iter_remarks(run_status: "RunStatus", run_dir: Path) -> Iterator[str]:
         yield f"the coordinator's copy is of step {copy:,}, so {lost} would cost {cost}"
     elif group and 0 < run_status.step != run_status.steps:
         yield f"the coordinator has no copy yet, so {lost} would cost all steps"
-    elif (
-        run_status.state.startswith("finished")
-        and is_single_pipeline(run_dir)
-        and (risk := find_risk(run_dir))
-    ):
-        yield f"in another round, {risk.describe('a site')}"
+    elif run_status.state.startswith("finished"):
+        try:
+            if (risk := find_risk(run_dir)) and risk.is_single_pipeline:
+                yield f"in another round, {risk.describe('a site')}"
+        except SetupError as error:  # The other runs are still to be shown.
+            yield str(error)
     if not run_status.process and last_step > (run_status.checkpoint or 0):
         yield f"the sites were told to save step {last_step:,}, and may have it too"
     for loss in run_status.packet_loss:
