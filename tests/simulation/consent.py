@@ -52,7 +52,14 @@ class Consent:
         self._accepted = set()
 
     def note_write(self, name, content):
-        if name == "MANIFEST.json" and (host := get_process().host) != COORDINATOR:
+        if (host := get_process().host) == COORDINATOR:
+            return
+        if self._coordinator.settings.is_masked:
+            # A masked save ends with its transcript, without which no start can use it.
+            if name == "masks.json":
+                for step, history in map(str.split, json.loads(content)["transcripts"]):
+                    self._writers[Checkpoint(int(step), history)].add(host)
+        elif name == "MANIFEST.json":
             written = json.loads(content)
             checkpoint = Checkpoint(written["step"], written["meta"].get("history"))
             self._writers[checkpoint].add(host)
@@ -112,6 +119,8 @@ class Consent:
             self._read_risk("revoke", " ".join(command.notes), survey)
 
     def read_status(self, command, survey):
+        if "the steps at risk are unknown" in command.text:
+            return
         if match := _COPY.search(command.text):
             self._check_safe("status", int(match[1]), survey)
         elif re.search(r"\bfinished\b", command.output):

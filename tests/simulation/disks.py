@@ -52,7 +52,8 @@ class Disks:
     Attributes:
         observers: Get the name and the content of each small file that is written.
         full_until: For each host, when its disk has room again.
-        reads_until_error: For some hosts, how many reads succeed before one fails.
+        reads_until_error: For some hosts and processes, how many reads succeed before
+            one fails.
     """
 
     def __init__(self, scheduler, folder, announce, note_failed_read):
@@ -92,7 +93,7 @@ class Disks:
         patches.setattr(orbax_writer, "start_write", self._start_write)
         patches.setattr(orbax_writer, "write_layout", lambda path, names: path.mkdir())
         patches.setattr(orbax_writer, "write_arrays", self._append_arrays)
-        patches.setattr(orbax_writer.ocp, "load", _load)
+        patches.setattr(orbax_writer.ocp, "load", self._load)
         patches.setattr(RegionReader, "_read", _read_array)
 
     def _open_regular(self, directory, name, flags=os.O_RDONLY, **options):
@@ -104,14 +105,19 @@ class Disks:
         self._before_read(directory, name)
         return _read_regular(directory, name)
 
+    def _load(self, path, targets):
+        self._before_read(path.parent, ARRAYS_FILE)
+        return _load(path, targets)
+
     def _before_read(self, directory, name):
         """Fails if that is due. The invariants read by other ways, which never fail."""
-        host = get_process().host
-        if host not in self.reads_until_error or not (directory / name).exists():
+        process = get_process()
+        reader = process if process in self.reads_until_error else process.host
+        if reader not in self.reads_until_error or not (directory / name).exists():
             return
-        self.reads_until_error[host] -= 1
-        if self.reads_until_error[host] < 0:
-            del self.reads_until_error[host]
+        self.reads_until_error[reader] -= 1
+        if self.reads_until_error[reader] < 0:
+            del self.reads_until_error[reader]
             self._note_failed_read(directory / name)
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(directory / name))
 

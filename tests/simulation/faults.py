@@ -16,6 +16,7 @@ from tests.simulation.training import FILES
 
 SECONDS = [2, 12, 40, 100]  # A drawn fault lasts one of these.
 MAX_READS_UNTIL_ERROR = 40  # A start reads about so many files.
+NUM_FAILING_COMMANDS = 6
 
 
 class Strike:
@@ -166,6 +167,12 @@ def fail_read_at_start(strike):
     strike.tell(f"{strike.machine.host} is killed, and a read of its start will fail")
     strike.machine.kill()
     _plan_failed_read(strike)
+
+
+def fail_reads_of_advice(strike):
+    """`invite`, `revoke` and `status` read too few files for other faults to hit."""
+    strike.tell("each of the next brief commands will fail to read one file")
+    strike.coordinator.num_failing_commands = NUM_FAILING_COMMANDS
 
 
 def _plan_failed_read(strike):
@@ -505,6 +512,7 @@ OUTAGES = [
     stall_request,
     fail_read,
     fail_read_at_start,
+    fail_reads_of_advice,
     compute_nan,
     damage_transfers,
     fill_disk,

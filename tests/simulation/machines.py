@@ -13,6 +13,7 @@ from tests.simulation.terminals import Command, run_words
 from tests.simulation.training import FILES, parse_scheme
 
 MAX_COPY_EVERY = 10**6  # `--copy-every` takes no larger number.
+MAX_BRIEF_READS = 12  # `invite`, `revoke` and `status` read about so many files.
 
 
 class Machine:
@@ -87,6 +88,7 @@ class Coordinator(Machine):
 
     Attributes:
         given_up: The steps of each --give-up, as ranges.
+        num_failing_commands: One read fails in each of so many next brief commands.
     """
 
     def __init__(self, world):
@@ -96,6 +98,7 @@ class Coordinator(Machine):
         self.may_change = False
         self.given_up = []
         self.num_rebuilds = 0
+        self.num_failing_commands = 0
         self.serves_former_cut = False
         self._brief_commands = []
 
@@ -147,6 +150,10 @@ class Coordinator(Machine):
         """
 
         def main(command):
+            if self.num_failing_commands:
+                self.num_failing_commands -= 1
+                count = self.world.scheduler.random.randrange(MAX_BRIEF_READS)
+                self.world.disks.reads_until_error[command.process] = count
             run_words(words, command)
             if command.is_running:
                 check(command)

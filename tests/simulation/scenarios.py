@@ -311,6 +311,16 @@ _COMMANDS = {
         copy_every=math.inf,
         best_step=12,
     ),
+    "advice_from_a_failing_disk": _write(
+        TWO_STAGES,
+        "records step 6",
+        (faults.fail_reads_of_advice, COORDINATOR),
+        (faults.revoke_lost_site, "site1"),
+        "an accepted loss is taken",
+        starts=[0, 2],
+        copy_every=math.inf,
+        best_step=12,
+    ),
     "loss_accepted_with_change": _write(
         TWO_STAGES,
         "records step 6",

@@ -176,7 +176,11 @@ def draw_story(seed):
     if draw.random() < 0.5:
         kinds.append(draw.choice([faults.replace_site, faults.revoke_lost_site]))
     if draw.random() < 0.3:
-        kinds += [faults.fail_read, faults.fail_read_at_start]
+        kinds += [
+            faults.fail_read,
+            faults.fail_read_at_start,
+            faults.fail_reads_of_advice,
+        ]
     own_site = draw.choice([None, None, None, 0, 1])
     if own_site is not None:
         kinds.append(faults.move_directory)
