@@ -298,6 +298,16 @@ _COMMANDS = {
         starts=[0, 6],
         second_round=SecondRound(victim=2),
     ),
+    "best_copy_outlives_two_rounds": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "step 2 is copied here",
+        (faults.kill, COORDINATOR),
+        "step 4 is copied here",  # Only the first copy after a start is made.
+        "site1 loses its disk after the end",
+        "site 1 gets its stage of step 4 from the copy",
+        copy_every=math.inf,
+        second_round=SecondRound(victim=2),
+    ),
     "invitation_of_serve": _write(
         TWO_STAGES,
         "records step 6",

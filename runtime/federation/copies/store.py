@@ -136,12 +136,14 @@ class CopyStore:
             CUT: list(read_cut(self._spec.meta)),
         }
         writer = self._last_writer if is_last else self.writer
+        best_step = self._last.best_step = self.checkpoints.best_step
         try:
             writer.save(step, layouts, iter_arrays(), self.meta | about)
-            # The last step of an earlier round is rotated out like any other copy.
+            # What an earlier round has put apart is rotated out like any other copy.
             steps = {step, *(x.step for x in self.copies)}
             for old_step in sorted(steps)[:-MAX_TO_KEEP]:
-                self._last.discard(old_step)
+                if old_step != best_step:
+                    self._last.discard(old_step)
         finally:
             writer.store.discard_incomplete()
             self._refresh()

@@ -20,7 +20,7 @@ def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
         return
     gateway = handover.gateway
     collector = CopyCollector(
-        spec, gateway, choose_best=lambda steps: None, copy_every=0, is_last=True
+        spec, gateway, choose_best=lambda _: handover.step, copy_every=0, is_last=True
     )
     try:
         _collect(collector, handover)
