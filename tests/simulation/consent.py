@@ -17,8 +17,9 @@ import json
 import re
 from collections import defaultdict
 
+from diamond.runtime.storage.masks import MASKS_FILE
 from tests.simulation.scheduler import COORDINATOR, get_process
-from tests.simulation.survey import Checkpoint
+from tests.simulation.survey import Checkpoint, list_transcribed
 
 GIVE_UP = re.compile(r"--give-up (\d+)-(\d+)`")
 _STEP = re.compile(r"\bsteps? (\d+)(?: to (\d+))?")
@@ -56,9 +57,9 @@ class Consent:
             return
         if self._coordinator.settings.is_masked:
             # A masked save ends with its transcript, without which no start can use it.
-            if name == "masks.json":
-                for step, history in map(str.split, json.loads(content)["transcripts"]):
-                    self._writers[Checkpoint(int(step), history)].add(host)
+            if name == MASKS_FILE:
+                for checkpoint in list_transcribed(json.loads(content)):
+                    self._writers[checkpoint].add(host)
         elif name == "MANIFEST.json":
             written = json.loads(content)
             checkpoint = Checkpoint(written["step"], written["meta"].get("history"))

@@ -19,7 +19,6 @@ dies of an exception.
 """
 
 import json
-import math
 
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.checkpoints import manifest
@@ -136,11 +135,11 @@ class Invariants:
             self._world.announce(f"records step {max(new).step}")
             self._world.announce("records a checkpoint")
 
-    def _note_masked_saves(self, survey, up_to=math.inf):
+    def _note_masked_saves(self, survey):
         """The first site's save is recorded, but under masks it takes those of all."""
         if self._settings.is_masked:
             whole = survey.find_at_sites().intersection(self._recorded)
-            self._completed |= {x for x in whole if x.step <= up_to}
+            self._completed |= whole
             self._note_archived(self._completed)
 
     def _note_archived(self, checkpoints):
@@ -150,7 +149,7 @@ class Invariants:
         self._world.log(f"training starts from step {step}")
         self._world.note_disturbance(seconds=0)
         survey = self.survey()
-        self._note_masked_saves(survey, up_to=step)
+        self._note_masked_saves(survey)
         self._require(
             step >= self.promised_step,
             f"the run had ended at step {self.promised_step}, and one disk has cost it",

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from diamond.runtime.checkpoints import manifest
+from diamond.runtime.storage.masks import MASKS_FILE
 from tests.simulation.disks import read_manifest
 from tests.simulation.scheduler import COORDINATOR
 
@@ -32,6 +33,12 @@ class Survey:
             for directory in directories:
                 self.held[host] |= read_checkpoints(directory / "last-copy")
                 self.held[host] |= read_checkpoints(directory)
+            if settings.is_masked and host != COORDINATOR:
+                # A masked save ends with its transcript, without which it is of no use.
+                usable = self._read_listed(host, MASKS_FILE, list_transcribed)
+                self.held[host] = {
+                    x: meta for x, meta in self.held[host].items() if x in usable
+                }
 
     def find_copied(self):
         return set(self.held[COORDINATOR])
@@ -60,25 +67,33 @@ class Survey:
 
     def find_recorded(self):
         """Returns the checkpoints that the record on the coordinator's disk has."""
-        return self._read_listed(COORDINATOR, "record.json")
+        return self._read_listed(COORDINATOR, "record.json", list_kept)
 
     def find_mentioned(self):
         """Returns the checkpoints that the record or any backup of it has."""
-        backups = (self._read_listed(host, "memo.json") for host in self.held)
+        backups = (
+            self._read_listed(host, "memo.json", list_kept) for host in self.held
+        )
         return self.find_recorded().union(*backups)
 
-    def _read_listed(self, host, name):
+    def _read_listed(self, host, name, list_checkpoints):
         listed = set()
         for directory in self._directories[host]:
             for path in (directory / name, directory / "sites" / name):
                 with contextlib.suppress(FileNotFoundError, json.JSONDecodeError):
-                    listed |= list_kept(json.loads(path.read_bytes()))
+                    listed |= list_checkpoints(json.loads(path.read_bytes()))
         return listed
 
 
 def list_kept(record):
     """Returns the checkpoints in the JSON of a record, or of its backup."""
     return {Checkpoint(*entry) for entry in (*record["saved"], *record["archived"])}
+
+
+def list_transcribed(masks):
+    """Returns the checkpoints whose transcripts are in the JSON of a `MASKS_FILE`."""
+    names = map(str.split, masks["transcripts"])
+    return {Checkpoint(int(step), history) for step, history in names}
 
 
 def read_checkpoints(directory):
