@@ -162,6 +162,12 @@ def fail_read(strike):
     _plan_failed_read(strike)
 
 
+def fail_next_read(strike):
+    """Is in neither list, since only a scenario knows which read comes next."""
+    strike.tell(f"the next read of {strike.machine.host} will fail")
+    strike.world.disks.reads_until_error[strike.machine.host] = 0
+
+
 def fail_read_at_start(strike):
     """A start reads more files than anything else, and decides most by them."""
     strike.tell(f"{strike.machine.host} is killed, and a read of its start will fail")
@@ -229,7 +235,7 @@ def _find_newest(machine):
 
 def damage_record(strike):
     coordinator = strike.coordinator
-    if _can_rebuild(strike):
+    if (coordinator.run_dir / RECORD_FILE).exists() and _can_rebuild(strike):
         strike.tell("the coordinator crashes, and its record is left empty")
         coordinator.kill()
         (coordinator.run_dir / RECORD_FILE).write_bytes(b"")

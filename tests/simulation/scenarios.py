@@ -596,6 +596,14 @@ _TEAMS = {
         "too few sites have evaluated step 4",
         starts=[0],
     ),
+    "failed_read_of_the_model": _write(
+        LOCAL_TEAMS,
+        "fetching the model from site 1",
+        (faults.fail_next_read, "site1"),
+        "site1 cannot read .*step-00000008",
+        starts=[0],
+        best_step=8,
+    ),
     "teams_supply_each_other": _write(
         LOCAL_TEAMS,
         "records step 4",

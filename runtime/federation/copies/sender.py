@@ -20,7 +20,7 @@ import numpy as np
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.checkpoints import CheckpointReader, manifest
 from diamond.runtime.checkpoints.copies import share_folder
-from diamond.runtime.failures import Failure, format_reason
+from diamond.runtime.failures import Failure, SetupError, format_reason
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.interfaces import AuditedLink
@@ -44,6 +44,7 @@ from diamond.runtime.system.notes import NoteFn, as_warning
 # leaves.
 BLOCK_BYTES = 16 * 2**20
 MAX_TRANSFERS = 8
+_Packed = tuple[wire.AnnounceCheckpoint, Iterator[Array]]
 
 
 class _CancelledError(Exception):
@@ -118,10 +119,10 @@ class CheckpointSender:
         source = self._own if request.purpose == wire.MODEL else pinned
         try:
             with self._copying if is_copy else contextlib.nullcontext():
-                if is_agreed and source is pinned:
-                    self._pin(request, pinned)
-                if is_agreed and _verify(request, source):
-                    self._send(request, self._announce(request, source))
+                if is_agreed and (packed := self._open(request, source)):
+                    announcement, content = packed
+                    self._link.send(announcement)
+                    self._send(request, content)
                     is_done = True
         except _CancelledError:
             is_done = True
@@ -138,6 +139,22 @@ class CheckpointSender:
                 if not is_done:
                     self._link.send(wire.Cancel(token, lacks_consent=not is_agreed))
 
+    def _open(
+        self, request: wire.RequestCheckpoint, source: CheckpointReader
+    ) -> _Packed | None:
+        """Returns the packed checkpoint, or None if the step has another history."""
+
+        def attempt() -> _Packed | None:
+            if source is not self._own:
+                self._pin(request, source)
+            return self._pack(request, source) if _verify(request, source) else None
+
+        # The coordinator takes a refusal for a lost checkpoint, and may then leave this
+        # replica out of the final model. So one failed read must not cause it.
+        with contextlib.suppress(SetupError, OSError):
+            return attempt()
+        return attempt()
+
     def _pin(self, request: wire.RequestCheckpoint, pinned: CheckpointReader) -> None:
         """Links a step into the folder of `pinned`, unless that has it already."""
         folder = pinned.path(request.step)
@@ -147,10 +164,10 @@ class CheckpointSender:
             shutil.rmtree(pinned.directory, ignore_errors=True)
             share_folder(self._own.path(request.step), folder)
 
-    def _announce(
+    def _pack(
         self, request: wire.RequestCheckpoint, source: CheckpointReader
-    ) -> Iterator[Array]:
-        """Says what the packed checkpoint has, and returns its bytes."""
+    ) -> _Packed:
+        """Returns what says which arrays the packed checkpoint has, and its bytes."""
         regions = source.open_separate(request.step)
         lacks = self._stage.fit(regions.records)
         saved_names = {}
@@ -168,9 +185,8 @@ class CheckpointSender:
             fingerprint=packing.fingerprint_checkpoint(source.path(request.step)),
             is_from_other_replica=FROM_OTHER_REPLICA in source.metadata(request.step),
         )
-        self._link.send(announcement)
         last = packing.pack_array(np.frombuffer(inputs, np.uint8)) if inputs else ()
-        return itertools.chain(
+        return announcement, itertools.chain(
             packing.pack_checkpoint(regions, layouts, saved_names), last
         )
 
