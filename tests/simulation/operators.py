@@ -21,7 +21,7 @@ MAX_SECONDS = 10 * MAX_IDLE_SECONDS
 # A person may take this long over a loss, and another may invite the site meanwhile.
 MAX_THINKING_SECONDS = 20.0
 CHANGES = "change_rate", "change_data", "describe_other_data", "cut_anew"
-_INVITATION = re.compile(r"diamond\d_\w+")
+_INVITATION = re.compile(r"(diamond\d_\w+)(?:.* --coordinator (\S+))?")
 _MOVE = re.compile(r"site (\d+) knows this machine by .*`--coordinator (\S+)`")
 
 
@@ -140,7 +140,10 @@ class Operator:
             if machine is self.coordinator:
                 self._read_notes(command)
             world.wait_until(lambda command=command: not command.is_running)
-            if command.has_succeeded:
+            if command.has_succeeded and self._has_come_too_early(command):
+                world.note_recovery("a site joins the second round later as advised")
+                world.wait_until(lambda: self.coordinator.is_listening)
+            elif command.has_succeeded:
                 machine.is_done = True
                 world.notify()
             elif command.error:
@@ -148,6 +151,11 @@ class Operator:
             world.scheduler.sleep(
                 world.scheduler.random.uniform(1, world.story.restart_seconds)
             )
+
+    def _has_come_too_early(self, command):
+        """Returns whether a `join` has given up before the second round was served."""
+        is_second = self.world.counts["story: a second round"] > 0
+        return is_second and "join once it serves again" in command.text
 
     def _read_notes(self, command):
         """Reads along with `serve`, and ends it if it waits for a person's consent."""
@@ -223,12 +231,13 @@ class Operator:
         if not coordinator.is_listening or site not in self.sites:
             return
         serve = coordinator.commands[-1]
-        for invitation in _INVITATION.findall(serve.text):
+        for invitation, address in _INVITATION.findall(serve.text):
             is_new = invitation not in self._used_offers
             if is_new and read_invitation(invitation).site == site.number:
                 self._used_offers.add(invitation)
                 world.note_recovery("a site joins by the line of `serve`")
                 site.take_invitation(invitation)
+                site.new_address = address or None
                 return
         words = ["invite", coordinator.run_dir, "--site", site.number]
         advised = re.search(
@@ -240,7 +249,7 @@ class Operator:
 
         def send(command):
             self._consent.read_invitation(command, self.invariants.survey())
-            site.take_invitation(_INVITATION.search(command.output)[0])
+            site.take_invitation(_INVITATION.search(command.output)[1])
 
         command = self._type(*words, check=send)
         if "have it repeat its `diamondc join`" in (command.error or ""):
@@ -284,6 +293,16 @@ class Operator:
         site.invitation = None
         if site.is_own:  # Only a revocation makes `serve` invite this one anew.
             self.revoke(site)
+
+    def _replace_used_invitation(self, site):
+        is_explained = self.world.has_struck(*LOSSES, "invite_to_another_address")
+        self.world.require(is_explained, f"{site.host} has lost its key without cause")
+        self._invite_again(site)
+
+    def _undo_revocation(self, site):
+        is_explained = self.world.has_struck("revoke_site")
+        self.world.require(is_explained, f"{site.host} is revoked without cause")
+        self._invite_again(site)
 
     def _reclaim_own_site(self, coordinator):
         """Moves the own site's directory if the error says so, or else revokes it."""
@@ -374,6 +393,8 @@ ADVICE = {
     "this machine's site . has exited for the reason above": Operator._follow_own_site,
     "`diamondc revoke": Operator._reclaim_own_site,
     "ask for a new (invitation|one)": Operator._invite_again,
+    "only if that is lost, the site needs a new one": Operator._replace_used_invitation,
+    "site . was revoked$": Operator._undo_revocation,
     "a new invitation for the site": Operator._accept_lost_steps,
     "record.json cannot be read.*--rebuild": Operator._rebuild,
     "was not served; choose another directory": Operator._choose_other_directory,

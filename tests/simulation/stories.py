@@ -230,8 +230,8 @@ def _draw_second_round(draw, settings):
     # The noise of a private run is calibrated for the steps that it began with.
     if settings.is_private or chance > SECOND_ROUND_SHARE + BRANCH_SHARE:
         return None
-    if chance > SECOND_ROUND_SHARE:
-        return Branch(choice=draw.randrange(60))
+    if chance > SECOND_ROUND_SHARE:  # The keys of masks belong to one run.
+        return None if settings.is_masked else Branch(choice=draw.randrange(60))
     return SecondRound(
         victim=draw.randrange(60),
         has_other_data=settings.num_stages > 1 and draw.random() < 0.5,
