@@ -20,6 +20,7 @@ from tests.simulation.scheduler import get_process
 CONNECT_SECONDS = 20.0
 BYTES_PER_SECOND = 1e6
 PEM_BYTES = 1024
+PEM_LINES = 20
 
 
 class Status(grpc.RpcError):
@@ -78,9 +79,7 @@ class Network:
         patches.delattr(socket, "socket")  # No story may reach a real network.
         # A signature's length is random, and would change the counts of sent bytes.
         sign = certificates.sign
-        patches.setattr(
-            certificates, "sign", lambda *x: sign(*x).ljust(PEM_BYTES, b"\n")
-        )
+        patches.setattr(certificates, "sign", lambda *x: _pad(sign(*x)))
 
     def silence(self, sender, receiver, seconds):
         """Holds up all frames in one direction, which arrive afterwards."""
@@ -256,6 +255,11 @@ class Channel:
 
 
 @lru_cache
+def _pad(pem):
+    """Also fixes the number of line breaks, each of which takes two bytes in JSON."""
+    return (pem + b"\n" * (PEM_LINES - pem.count(b"\n"))).ljust(PEM_BYTES)
+
+
 def _verify(certificate_pem, root_pem, server_name):
     certificate = x509.load_pem_x509_certificate(certificate_pem)
     try:
