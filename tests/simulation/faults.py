@@ -318,7 +318,7 @@ def rebuild_coordinator(strike):
 def rebuild_from_copy(strike):
     """The guides have people fetch the run directory without its keys and record."""
     coordinator = strike.coordinator
-    if _can_rebuild(strike):
+    if (coordinator.run_dir / "sites").exists() and _can_rebuild(strike):
         strike.tell("the coordinator loses sites/, and is served with --rebuild")
         coordinator.kill()
         shutil.rmtree(coordinator.run_dir / "sites")
