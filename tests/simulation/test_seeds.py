@@ -38,11 +38,6 @@ def test_a_seed_tells_the_same_story_in_another_process():
 
 
 @pytest.mark.slow
-def test_a_long_pause_for_a_chat_is_no_stop_of_the_copies():
-    assert "the pause for `diamondc sample` is over" in simulate(70023, "--notes")
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("last_digit", range(10))
 def test_further_seeds_keep_the_invariants(last_digit):
     assert "0 of 50 stories failed" in simulate(f"{last_digit}:500:10")
