@@ -626,6 +626,15 @@ _TEAMS = {
         starts=[0],
         copy_every=math.inf,
     ),
+    "last_step_is_left_to_one_team": _write(
+        dataclasses.replace(LOCAL_TEAMS, num_steps=FIRST_STEPS),
+        "sends finish",
+        (faults.replace_site, "site0"),
+        "site2 loses its disk after the end",
+        starts=[0, 8],
+        copy_every=math.inf,
+        second_round=SecondRound(victim=3),
+    ),
 }
 
 _REPLICAS = {

@@ -16,9 +16,14 @@ from diamond.runtime.system.notes import as_warning
 
 def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
     """Returns once the copy is stored, or warns that the sites cannot supply it."""
-    if not spec.copies_last_step:
-        return
     gateway = handover.gateway
+    # A site that is away or new may leave its stage to one other replica's disk.
+    lacks_site = bool(handover.list_awaited()) or any(
+        not set(gateway.record.saved[-1:]) <= set(connection.saved or ())
+        for connection in handover.list_holders()
+    )
+    if not (spec.copies_last_step or lacks_site):
+        return
     collector = CopyCollector(
         spec, gateway, choose_best=lambda _: handover.step, copy_every=0, is_last=True
     )

@@ -159,7 +159,17 @@ def test_a_damaged_copy_gives_way_to_the_one_before(tmp_path, monkeypatch):
     group = Group(tmp_path, monkeypatch, train=LORA, steps=9)
     group.after_copy(0, 2)
     group.after_copy(1, 4, damage_and_kill)
-    group.train()
+
+    def join_and_accept_loss():
+        # At the first invitation, the copy of step 4 still seemed to be whole.
+        with pytest.raises(RefusedError, match="--give-up 3-4"):
+            group.join_until_done(1)
+        del group.invitations[1]
+        return group.join(1)
+
+    futures = [*group.start_sites(sites=[0]), group.start(join_and_accept_loss)]
+    group.serve()
+    assert [x.result(PATIENCE).steps for x in futures] == [9, 9]
     assert group.list_starts()[-1] == 2
     assert group.coordinator.count("step 4 is corrupt") == 1
     group.assert_equal_to_launch(group.text)
