@@ -216,11 +216,12 @@ def read_status(run_dir: Path) -> RunStatus:
     )
     if find_converged_step(records) == step:
         total_steps = step
-    # Under `--stay`, the coordinator outlasts its run.
-    is_live = owner is not None and not has_model
+    state = _apply_presence(run_dir, members) if owner else ""
+    # Under `--stay`, the coordinator outlasts its run, and then waits for no site.
+    is_staying = has_model and all(member.state == "present" for member in members)
+    is_live = owner is not None and not is_staying
     group = read_group(run_dir) if is_live else None
     if is_live:
-        state = _apply_presence(run_dir, members)
         if group:  # Stages train only as whole replicas, so a count of sites misleads.
             state = "training" if group.is_training else "waiting"
     elif is_saved and total_steps is not None and step >= total_steps:

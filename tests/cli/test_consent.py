@@ -327,7 +327,7 @@ def test_the_coordinator_names_a_site_in_every_note(tmp_path, monkeypatch):
     study = Consortium(tmp_path, text, monkeypatch)
     invite = Authority.invite
     monkeypatch.setattr(
-        Authority, "invite", lambda s, x: invite(s, x, name=f"City {x}")
+        Authority, "invite", lambda s, x, **_: invite(s, x, name=f"City {x}")
     )
     study.sites[1].at[6] = kill
     study.train()

@@ -18,6 +18,7 @@ from diamond.runtime.federation.generation.responder import Responder
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.inference import placement, served
 from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.run_layout import format_step_name
 from tests.helpers.causal_graphs import write_causal_project
 from tests.helpers.chats import make_turns
@@ -65,6 +66,7 @@ class Group(Consortium):
         def talk_and_stop():
             self.coordinator.wait_for("the sites stay")
             answers = talk(self.run_dir)
+            assert read_status(self.run_dir).state == "finished"
             self._signals.append(signal.SIGINT)
             return answers
 
