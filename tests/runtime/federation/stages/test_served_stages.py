@@ -176,7 +176,7 @@ def test_a_killed_site_and_a_killed_coordinator_come_back(tmp_path, monkeypatch)
     run.assert_equal_to_mesh()
 
     # A stage that is lost without a copy does not send the others back to step 0.
-    for run_dir in (study.site_dir(1), study.run_dir):
+    for run_dir in (study.site_dir(1), study.run_dir, study.run_dir / "last-copy"):
         shutil.rmtree(run_dir / "checkpoints")
     study.text = study.text.replace("steps = 6", "steps = 8")
     study.coordinator.notes.clear()
