@@ -50,6 +50,9 @@ class SimulatedHub:
         patches.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         patches.setattr(constants, "HF_HUB_CACHE", _OwnCache(self._world))
         patches.setattr(constants, "HF_HUB_OFFLINE", False)
+        # These are the library's defaults, which a machine's variables may have raised.
+        patches.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 10)
+        patches.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 10)
         patches.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         client = httpx.Client(
             transport=httpx.MockTransport(self._answer), timeout=None, trust_env=False

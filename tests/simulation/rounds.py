@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from diamond.runtime.storage.run_layout import format_step_name
 from tests.simulation import faults
+from tests.simulation.reports import LOSSES
 from tests.simulation.training import FILES
 
 FIRST_STEPS = 8  # A first round has so many steps, and both together `ALL_STEPS`.
@@ -111,10 +112,24 @@ def describe_other_data(strike):
     strike.coordinator.settings = dataclasses.replace(settings, file=FILES[1])
 
 
+def _has_lost_redundancy(strike):
+    """Returns whether earlier faults have rightly left the last step on one disk."""
+    world = strike.world
+    settings = strike.coordinator.settings
+    redundant = strike.invariants.survey().find_redundant()
+    if any(x.step == settings.num_steps for x in redundant):
+        return False
+    if settings.num_stages == 1:  # Whole replicas are each other's only copies.
+        return world.has_struck(*LOSSES)
+    # A revoked site cannot deliver its stage, and `serve` has to warn of that.
+    has_warned = any("has no copy here" in line.text for line in world.lines)
+    return has_warned and world.has_struck("revoke_site")
+
+
 def lose_disk_after_the_end(strike):
     invariants = strike.invariants
     machine = strike.machine
-    last = invariants.find_last_step()
+    last = 0 if _has_lost_redundancy(strike) else invariants.find_last_step()
     if not (last or invariants.can_lose(machine.host)):
         return
     if machine is strike.coordinator and strike.coordinator.settings.is_masked:
