@@ -604,6 +604,14 @@ _TEAMS = {
         starts=[0],
         best_step=8,
     ),
+    "full_disk_at_the_last_copy": _write(
+        TWO_STAGES,
+        "fetching the model from site 1",
+        (faults.fill_disk, "site1", 60),
+        "the last step, 12, is copied here",
+        starts=[0],
+        copy_every=math.inf,
+    ),
     "teams_supply_each_other": _write(
         LOCAL_TEAMS,
         "records step 4",

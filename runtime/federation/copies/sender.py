@@ -144,7 +144,7 @@ class CheckpointSender:
     ) -> _Packed | None:
         """Returns the packed checkpoint, or None if the step has another history."""
 
-        def attempt() -> _Packed | None:
+        def attempt(source: CheckpointReader) -> _Packed | None:
             if source is not self._own:
                 self._pin(request, source)
             return self._pack(request, source) if _verify(request, source) else None
@@ -152,8 +152,10 @@ class CheckpointSender:
         # The coordinator takes a refusal for a lost checkpoint, and may then leave this
         # replica out of the final model. So one failed read must not cause it.
         with contextlib.suppress(SetupError, OSError):
-            return attempt()
-        return attempt()
+            return attempt(source)
+        # A full disk has no room for a pin, which only further saves call for.
+        is_last = request.purpose == wire.LAST_COPY
+        return attempt(self._own if is_last else source)
 
     def _pin(self, request: wire.RequestCheckpoint, pinned: CheckpointReader) -> None:
         """Links a step into the folder of `pinned`, unless that has it already."""

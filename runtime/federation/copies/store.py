@@ -17,7 +17,7 @@ from diamond.runtime.checkpoints import CorruptCheckpointError, manifest
 from diamond.runtime.checkpoints.copies import copy_checkpoint
 from diamond.runtime.checkpoints.reshard import get_state_prefix
 from diamond.runtime.checkpoints.store import CheckpointStore
-from diamond.runtime.failures import RunError
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies.model_writer import ModelWriter
 from diamond.runtime.federation.copies.transfers import Source, Upload
@@ -205,6 +205,13 @@ class CopyStore:
 
     def pack(self, checkpoint: CheckpointId, stage: int, source: Source) -> None:
         """Fills `source` with one stage of a copy, unless that is damaged or gone."""
+        # A site would otherwise go without its part of the best step after one failure.
+        with contextlib.suppress(SetupError):
+            self._pack(checkpoint, stage, source)
+            return
+        self._pack(checkpoint, stage, source)
+
+    def _pack(self, checkpoint: CheckpointId, stage: int, source: Source) -> None:
         if not self.verify(checkpoint):
             return
         store = self._stores[checkpoint]
@@ -225,8 +232,11 @@ class CopyStore:
         source.fingerprint = packing.fingerprint_checkpoint(store.path(checkpoint.step))
         source.size = count_packed_bytes(layouts)
         names = {name: self._to_saved(stage, name) for name in layouts}
+        position = 0
         for octets in packing.pack_checkpoint(regions, layouts, names):
-            source.file.append(octets)
+            # What an earlier attempt has appended may already be on its way.
+            source.file.append(octets[source.file.num_bytes - position :])
+            position += octets.size
 
     def discard_after(self, step: int) -> None:
         """Deletes the later copies, but not the model of a run that had ended."""

@@ -236,8 +236,9 @@ def store_backup_delta(
 
 def read_backup(run_dir: Path, name: str = BACKUP_FILE) -> dict[str, Any]:
     """Returns a stored backup, which is empty if the file is missing or damaged."""
-    try:
-        content = files.read_regular(run_dir, name, MAX_HEADER_BYTES)
-        return check_type(dict, parse_json(content))
-    except (OSError, ValueError, TypeError):
-        return {}  # Any other site's record backup serves as well.
+    # This may be the only one that is left, so a failed read is repeated.
+    for _ in range(2):
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            content = files.read_regular(run_dir, name, MAX_HEADER_BYTES)
+            return check_type(dict, parse_json(content))
+    return {}

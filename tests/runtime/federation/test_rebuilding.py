@@ -1,10 +1,12 @@
 """A coordinator whose disk is lost is rebuilt from what its sites have."""
 
+import errno
 import json
 import shutil
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -110,6 +112,12 @@ def test_a_backup_follows_the_record_and_has_nothing_of_other_sites(run):
         assert log.evaluations == {1: {"loss": 0.125}, 2: {"loss": 0.25}}
     with pytest.raises(PolicyError, match="malformed record"):
         record_backup.store_backup_delta(run.path, kept, {"evaluations": 7})
+
+
+def test_one_failed_read_does_not_hide_a_backup(run):
+    reads = [OSError(errno.EIO, "for a moment"), b'{"site": 1}']
+    with mock.patch.object(record_backup.files, "read_regular", side_effect=reads):
+        assert record_backup.read_backup(run.path) == {"site": 1}
 
 
 def test_neither_an_empty_nor_a_stale_site_decides_the_start(run):

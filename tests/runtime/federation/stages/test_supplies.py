@@ -32,7 +32,7 @@ from tests.runtime.federation.stages.test_copies import (
 from tests.runtime.federation.test_site_store import describe
 
 
-def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path):
+def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path, monkeypatch):
     copies = object.__new__(store.CopyStore)
     copies.checkpoints = CheckpointStore(tmp_path / "checkpoints")
     copies.stages = [STAGE]
@@ -54,6 +54,17 @@ def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path):
         np.testing.assert_equal(
             source.file.read(0, source.size), CONTENT[: source.size]
         )
+
+    def fail_once_midway(*arguments):
+        monkeypatch.undo()
+        yield next(packing.pack_checkpoint(*arguments))
+        raise SetupError("a file cannot be read for a moment")
+
+    monkeypatch.setattr(packing, "pack_checkpoint", fail_once_midway)
+    source = transfers.Source(packing.PackedFile(tmp_path))
+    copies.pack(SAVED, 0, source)
+    assert source.file.num_bytes == source.size
+    np.testing.assert_equal(source.file.read(0, source.size), CONTENT[: source.size])
 
 
 @pytest.mark.parametrize(
